@@ -28,6 +28,7 @@ from experiments.data import images
 from experiments.errors import UsageError
 from experiments.settings import RunOptions, check_at_least
 from experiments.training import results, resuming
+from experiments.training.convolution import PooledConv
 from experiments.training.loop import Setting
 from experiments.training.models import Conv, max_pool
 
@@ -181,15 +182,15 @@ def federated(labels: np.ndarray, shorter: int) -> Study:
         "FedAvg, 2 labels per client": (average, two_labels, "96.86 ± 0.30"),
     }
     title = "Federated averaging, 10 clients, 50 rounds of 10 epochs"
-    return _of_clients(title, 64, period, runs)
+    return _of_clients(title, period, runs)
 
 
 def one_label(labels: np.ndarray, shorter: int) -> Study:
     """Returns federated learning between clients that have one label each.
 
-    The published runs have batches of 64 images instead of 4, which takes ten times as
-    long, and begin each round without momentum. Images of one label hardly differ. The
-    authors tried several strengths of FedProx, and do not say which one is published.
+    In the published runs, clients with more images take more steps and have more
+    weight, and each round begins without momentum. FedProx has the authors' default
+    strength; they publish the best of four. A seed takes one CPU hour.
     """
     n, period = 10, max(1, 940 // shorter)
     size = np.bincount(labels).max()
@@ -203,23 +204,22 @@ def one_label(labels: np.ndarray, shorter: int) -> Study:
 
         return Entry(make), parts, accuracy
 
-    prox = "51.79 ± 26.75"
+    proximal = dj.proximal_term(0.01, period=period)
     runs = {
         "FedAvg": run(dj.local_sgd, "19.33 ± 11.82"),
-        "FedProx, 0.01": run(dj.local_sgd, prox, dj.proximal_term(0.01, period=period)),
-        "FedProx, 1": run(dj.local_sgd, prox, dj.proximal_term(1, period=period)),
+        "FedProx": run(dj.local_sgd, "51.79 ± 26.75", proximal),
         "SCAFFOLD": run(dj.scaffold, "9.93 ± 0.12"),
     }
     title = "Federated learning, 10 clients with one digit each, 50 rounds"
-    return _of_clients(title, 4, period, runs)
+    return _of_clients(title, period, runs)
 
 
-def _of_clients(title: str, batch_size: int, period: int, runs: dict) -> Study:
+def _of_clients(title: str, period: int, runs: dict) -> Study:
     """Returns a study of Flower's clients, which average 50 times."""
     return Study(
         title=title,
         model=NarrowLeNet(),
-        batch_size=batch_size,
+        batch_size=64,
         rate=0.01,
         evaluations=50,
         period=period,
@@ -271,7 +271,8 @@ def apam(labels: np.ndarray, shorter: int) -> Study:
     """Returns asynchronous AMSGrad with different numbers of equally fast workers.
 
     One worker evaluates the gradients of all, at iterates as old as theirs. In the
-    authors' program, all workers receive the same model at the end of each epoch.
+    authors' program, all workers receive the same model at the end of each epoch. A
+    seed takes up to one CPU hour.
     """
     evaluations, period = 10, max(1, 30000 // shorter)
     published = {1: "98.95", 2: "99.05", 5: "99.01", 10: "99.02", 20: "99.08"}
@@ -344,10 +345,11 @@ class NarrowLeNet(nn.Module):
     def __call__(self, x: jax.Array, train: bool = False) -> jax.Array:
         """Maps `[batch, 28, 28, 1]` to logits `[batch, 10]`."""
         x = _standardized(x) if self.standardized else x
-        for width in (6, 16):
-            x = Conv(width, (5, 5), padding="VALID", kernel_init=_INIT)(x)
-            x = nn.relu(max_pool(x))
-        x = x.reshape(len(x), -1)
+        batch, x = len(x), x.swapaxes(0, 3)
+        for i, width in enumerate((6, 16)):
+            # The name determines the initial values.
+            x = nn.relu(PooledConv(width, 5, _INIT, name=f"Conv_{i}")(x))
+        x = x.swapaxes(0, 3).reshape(batch, -1)
         for width in (120, 84):
             x = nn.relu(nn.Dense(width, kernel_init=_INIT)(x))
         return nn.Dense(10, kernel_init=_INIT)(x)

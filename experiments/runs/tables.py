@@ -83,11 +83,9 @@ RUNS = {
     "mll-digits": Run("mll-sgd"),
     "equitopo": Run(f"published --data-dir {FOLDER} --studies equitopo --seeds 3"),
     "federated": Run(f"published --data-dir {FOLDER} --studies federated --seeds 1"),
-    "one-label": Run(f"published --data-dir {FOLDER} --studies one-label --seeds 3"),
+    "one-label": Run(f"published --data-dir {FOLDER} --studies one-label --seeds 2"),
     "beer-mnist": Run(f"published --data-dir {FOLDER} --studies beer --seeds 1"),
-    "apam-mnist": Run(
-        f"published --data-dir {FOLDER} --studies apam --seeds 3 --shorter 20"
-    ),
+    "apam-mnist": Run(f"published --data-dir {FOLDER} --studies apam --seeds 1"),
     "successors": Run(f"successors --data-dir {FOLDER}"),
     "herding": Run("d-grab --parts herding --draws 5"),
     "order-logistic-digits": Run(

@@ -12,6 +12,7 @@ import pytest
 
 from experiments.data.images import load_digits, partition
 from experiments.training import models
+from experiments.training.convolution import PooledConv
 
 
 def filled(shapes: Any, seed: int = 0) -> Any:
@@ -81,6 +82,27 @@ def test_conv_and_its_gradient_equal_flax(shape, kernel_size, strides, padding):
         expected,
     )
     assert dtypes(actual) == {np.dtype(np.float64)}
+
+
+def test_pooled_conv_and_its_gradient_equal_flax():
+    """Also with a row that fills no block, and with ties."""
+    x, plain = images(3, 9, 12, 2), nn.Conv(4, (3, 3), padding="VALID")
+    x[0] = 0
+    params = filled(init_shapes(plain, x))
+
+    def ours(params, x):
+        return PooledConv(4, 3).apply(params, x.swapaxes(0, 3)).swapaxes(0, 3)
+
+    def flax(params, x):
+        return nn.max_pool(plain.apply(params, x), (2, 2), (2, 2))
+
+    @functools.partial(jax.jit, static_argnums=0)
+    def run(layer):
+        y, backward = jax.vjp(layer, params, x)
+        return y, backward(jnp.sin(y))
+
+    close = functools.partial(np.testing.assert_allclose, atol=1e-4)
+    jax.tree.map(close, run(ours), run(flax))
 
 
 def test_conv_has_the_initial_values_of_flax():
