@@ -103,10 +103,12 @@ def _train(group, hosts, name, program, best, options) -> list[dict]:
         seconds, mark = timed.seconds, "~"
         if not rows and steps * seconds <= options.longest:
             # The steps so far count too, as if they took as long as the others.
-            steps, times = 3 * few, []
-            while group.ask("loss")[0] > target:
+            steps, times = np.inf, [seconds]
+            for done in range(3 * few + tasks.EVERY, tasks.MOST_STEPS + 1, tasks.EVERY):
                 times.append(limited(hosts, mbit, tasks.EVERY, run).seconds)
-                steps += tasks.EVERY if steps < tasks.MOST_STEPS else np.inf
+                if group.ask("loss")[0] <= target:
+                    steps = done
+                    break
             seconds, mark = float(np.median(times)), " "
         row = {
             "task": name,

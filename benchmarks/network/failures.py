@@ -35,7 +35,7 @@ import jax.numpy as jnp
 import numpy as np
 
 import decentral_jax as dj
-from benchmarks.network.hosts import started
+from benchmarks.network.hosts import started, wait_until
 from benchmarks.network.namespaces import Hosts
 from benchmarks.network.speeds import digits, loss
 from benchmarks.support import command
@@ -187,8 +187,10 @@ def measured(
 
     with tempfile.TemporaryDirectory() as folder:
         group.ask("start", folder, seed, *arguments)
-        while len(list(Path(folder).glob("*.ready"))) < hosts.number:
-            time.sleep(0.01)
+        wait_until(
+            "peers are ready",
+            lambda: len(list(Path(folder).glob("*.ready"))) >= hosts.number,
+        )
         start = time.time()
         plan = [(each.begin, fail, each) for each in failures]
         plan += [(each.end, mend, each) for each in failures]

@@ -33,7 +33,11 @@ def draw(rows: list[dict], path: str | Path) -> None:
         no figure.
       path: File to write.
     """
-    rows = [row for row in rows if row["name"] in LINES and row["steps"]]
+    rows = [
+        row
+        for row in rows
+        if row["name"] in LINES and float(row["steps"] or "inf") < np.inf
+    ]
     if not rows:
         return
     names = list(dict.fromkeys(row["task"] for row in rows))

@@ -1,6 +1,7 @@
 """Processes on the hosts of a limited network, and what they send in which time."""
 
 import contextlib
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -30,6 +31,15 @@ def started(hosts: Hosts, python: str, script: str, *arguments: str) -> Iterator
         yield group
     finally:
         group.close()
+
+
+def wait_until(what: str, happened: Callable[[], object], seconds: float = 900) -> None:
+    """Waits for hosts, which may have died."""
+    end = time.monotonic() + seconds
+    while not happened():
+        if time.monotonic() > end:
+            raise TimeoutError(f"waited {seconds:g} s until {what}.")
+        time.sleep(0.01)
 
 
 class Measured(NamedTuple):

@@ -31,7 +31,9 @@ class Exchange:
             sending.start()
             done = 0
             while done < len(self.into):
-                done += BEFORE.recv_into(self.into[done:])
+                if not (received := BEFORE.recv_into(self.into[done:])):
+                    raise ConnectionError("the previous host has ended.")
+                done += received
             sending.join()
         return time.perf_counter() - start
 

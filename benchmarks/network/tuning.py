@@ -5,6 +5,8 @@
 on the network. `tasks.TASKS` has the best rate of each algorithm.
 """
 
+import logging
+
 import jax
 
 import decentral_jax as dj
@@ -23,6 +25,8 @@ def main() -> None:
     parser.add_argument("--rates", type=float, nargs="+", help="default: those tried")
     parser.add_argument("--period", type=int, help="of DiLoCo; default: the best one")
     options = parser.parse_args()
+    # This program compiles many steps on purpose, which the library advises against.
+    logging.getLogger("decentral_jax").setLevel(logging.ERROR)
     workers = dj.Workers(options.workers, devices=jax.devices()[:1])
     for name in options.tasks:
         task = tasks.TASKS[name]

@@ -18,6 +18,7 @@ import signal
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 
 import flax.traverse_util
@@ -28,7 +29,7 @@ import decentral_jax as dj
 from benchmarks.network import tasks
 from benchmarks.network.algorithms import Training, algorithms
 from benchmarks.network.failures import mean_model
-from benchmarks.network.hosts import started
+from benchmarks.network.hosts import started, wait_until
 from benchmarks.network.namespaces import Hosts
 from benchmarks.support import command
 from benchmarks.support.group import Group
@@ -113,21 +114,25 @@ def run(
     first = [peer for peer in range(len(SPEEDS)) if peer not in late]
     for peer in first:
         start(peer)
-    while not all((folder / f"{peer}.ready").exists() for peer in first):
-        time.sleep(0.01)
+    ready = [folder / f"{peer}.ready" for peer in first]
+    wait_until("peers are ready", lambda: all(map(Path.exists, ready)))
+
+    def train_to(share):
+        wait_until(f"{share:.0%} is done", lambda: steps.sum() >= share * total)
+
+    def has_ended(peer):
+        if code := group.ask("code", only=peer)[0]:
+            raise RuntimeError((folder / f"{peer}.error").read_text())
+        return code == 0
+
     began = time.monotonic()
     for share, what, peer in EVENTS:
-        while steps.sum() < share * total:
-            time.sleep(0.01)
+        train_to(share)
         happen(what, peer)
-    while steps.sum() < total:
-        time.sleep(0.01)
+    train_to(1)
     ended = time.monotonic() - began
     for peer in staying():
-        while (code := group.ask("code", only=peer)[0]) is None:
-            time.sleep(0.1)
-        if code:
-            raise RuntimeError((folder / f"{peer}.error").read_text())
+        wait_until(f"peer {peer} ends", partial(has_ended, peer))
     return ended
 
 

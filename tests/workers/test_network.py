@@ -6,13 +6,15 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import jax
 import numpy as np
 import pytest
 
 import decentral_jax as dj
-from benchmarks.network import algorithms, figure, namespaces, tasks
+from benchmarks.network import __main__ as headline
+from benchmarks.network import algorithms, figure, hosts, namespaces, tasks
 
 RECEIVE = """
 import socket, time
@@ -114,6 +116,25 @@ def test_steps_to_a_target(monkeypatch, target, steps):
         assert training.until(target) == steps
 
 
+@pytest.mark.quick
+@pytest.mark.parametrize(("loss", "steps"), [(0, 280), (9, np.inf), (np.nan, np.inf)])
+def test_only_a_run_that_reaches_the_target_has_a_time(monkeypatch, loss, steps):
+    losses = iter([9] + [loss] * 100)
+    group = SimpleNamespace(
+        ask=lambda what, *_: [next(losses) if what == "loss" else 0]
+    )
+    monkeypatch.setattr(headline, "limited", lambda *_: hosts.Measured(2, 0, 0, 0))
+    options = SimpleNamespace(mbit=[100, 10], longest=np.inf)
+    rows = headline._train(group, None, "image", "DDP", tasks.Best(0.1, 1), options)
+    assert [row["seconds"] for row in rows] == [2 * steps] * 2
+
+
+def test_waiting_for_hosts_ends():
+    hosts.wait_until("they answer", iter([False, True]).__next__)
+    with pytest.raises(TimeoutError, match="waited 0 s until they answer"):
+        hosts.wait_until("they answer", iter([False] * 9).__next__, seconds=0)
+
+
 def test_figure(tmp_path):
     rows = [
         {"task": task, "mbit": mbit, "name": name, "steps": 64, "seconds": 5}
@@ -124,4 +145,5 @@ def test_figure(tmp_path):
     figure.draw(rows, tmp_path / "some.png")
     assert (tmp_path / "some.png").read_bytes().startswith(b"\x89PNG")
     figure.draw([row | {"name": "other"} for row in rows], tmp_path / "none.png")
+    figure.draw([row | {"steps": "inf"} for row in rows], tmp_path / "none.png")
     assert not (tmp_path / "none.png").exists()
