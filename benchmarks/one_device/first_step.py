@@ -22,6 +22,7 @@ SIGNS = dj.error_feedback(C.bidirectional(C.sign()))
 TRACE = dj.traces.from_speeds([1.0, 1.0, 1.0, 1.0, 2.0, 2.0, 2.0, 3.0], num_ticks=100)
 VARIANTS = {
     "SGD alone": optax.sgd(0.1),
+    "Adam alone": optax.adam(0.1),
     "All-reduce": dj.all_reduce_sgd(0.1),
     # Gossip
     "D-PSGD, ring": dj.d_psgd(0.1, RING),
