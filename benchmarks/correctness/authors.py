@@ -21,15 +21,11 @@ import numpy as np
 import torch  # pyright: ignore[reportMissingImports]
 
 from benchmarks.correctness import problem
+from benchmarks.correctness.mtgc import mtgc
+from benchmarks.correctness.problem import gradient
 from benchmarks.correctness.threads import WORKERS
 
 OURS = {}  # starting values by name
-
-
-def gradient(step, worker, x):
-    """Returns one worker's gradient, `[size]`."""
-    curvature, optimum = problem.CURVATURES[worker], problem.OPTIMA[worker]
-    return curvature * (x - optimum) + problem.NOISE[step, worker]
 
 
 def train(make, step=lambda optimizer, number: optimizer.step(), evaluate=None):
@@ -360,23 +356,26 @@ PROGRAMS = {
     kernel_halving: "khsgd",
     gossip: "Network-Distributed-Algorithm",
     beer: "beer/experiments",
+    mtgc: "MTGC/MTGC_Implementation",
 }
 
 
 def main(folder, result):
-    """Runs all programs."""
+    """Runs the programs of which the folder has a clone."""
     torch.set_default_dtype(torch.float64)
     OURS.update(np.load(result))
     for name, value in {
         "all_reduce": WORKERS.all_reduce,
         "get_world_size": lambda: problem.WORKERS,
+        "get_rank": lambda: getattr(WORKERS.own, "rank", 0),
         "is_initialized": lambda: True,
     }.items():
         setattr(torch.distributed, name, value)
     found = {}
     for program, path in PROGRAMS.items():
-        sys.path.insert(0, str(Path(folder, path)))
-        found |= program()
+        if Path(folder, Path(path).parts[0]).is_dir():
+            sys.path.insert(0, str(Path(folder, path)))
+            found |= program()
     np.savez(result, **found)
 
 

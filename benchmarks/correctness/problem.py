@@ -11,6 +11,7 @@ SIZE = SHAPE[0] * SHAPE[1]
 RATE, MOMENTUM, WEIGHT_DECAY, DETACH = 0.1, 0.9, 0.01, 0.3
 CONSENSUS_RATE, KEPT, PERIOD = 0.3, 6, 4
 EXAMPLES, EPOCHS = 10, 6
+HUBS, HUB_PERIOD = 2, 2
 
 _random = np.random.default_rng(0)
 CURVATURES = _random.uniform(0.5, 1.5, (WORKERS, SIZE))
@@ -22,3 +23,8 @@ MIXING = np.array([[2, 1, 0, 1], [1, 2, 1, 0], [0, 1, 2, 1], [1, 0, 1, 2]]) / 4
 EXAMPLE_GRADIENTS = _random.normal(size=(WORKERS, EXAMPLES, SIZE)) + 0.3 * (
     _random.normal(size=(EPOCHS, WORKERS, EXAMPLES, SIZE))
 )
+
+
+def gradient(step: int, worker: int, x: np.ndarray) -> np.ndarray:
+    """Returns one worker's gradient, `[size]`."""
+    return CURVATURES[worker] * (x - OPTIMA[worker]) + NOISE[step, worker]

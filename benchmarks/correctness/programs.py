@@ -2,7 +2,7 @@
 
 `python -m benchmarks.correctness.programs FOLDER` runs both sides on the same gradients
 in float64, and prints the largest difference between the parameters of any worker after
-any of 40 steps. FOLDER contains a clone of each repository in the table.
+any of 40 steps. FOLDER contains clones of the repositories to compare with.
 
 `--torch-python` is a Python interpreter with the packages that these programs import:
 colorlog, cvxpy, matplotlib, networkx, pandas, scikit-learn, scipy, and torch.
@@ -75,6 +75,14 @@ PROGRAMS = {
             problem.RATE, RING, LARGEST, consensus_rate=problem.CONSENSUS_RATE
         )
     },
+    "wenzhifang/MTGC": {
+        "mtgc": dj.mtgc(
+            problem.RATE,
+            tau=problem.PERIOD,
+            q=problem.HUB_PERIOD,
+            worker_axis="workers",
+        )
+    },
 }
 
 # Number of workers whose orders are compared, instead of parameters.
@@ -88,13 +96,16 @@ def main() -> None:
     parser.add_argument("--torch-python", default=sys.executable)
     options = parser.parse_args()
     names = [repository.partition("/")[2] for repository in PROGRAMS]
-    if missing := [name for name in names if not (options.folder / name).is_dir()]:
-        raise UsageError(f"{options.folder} contains no clone of {missing[0]}")
+    if not any((options.folder / name).is_dir() for name in names):
+        raise UsageError(f"{options.folder} contains no clone of {', '.join(names)}")
     jax.config.update("jax_enable_x64", True)
     theirs = _theirs(options.folder, options.torch_python)
     print("| algorithm | program | largest difference |\n|---|---|---|")
     for repository, algorithms in PROGRAMS.items():
         for name, tx in algorithms.items():
+            if name not in theirs:
+                print(f"| `{name}` | {repository} | no clone |")
+                continue
             ours = _orders(tx, name)[1:] if name in ORDERS else _train(tx, name)
             difference = np.abs(ours - theirs[name]).max()
             print(f"| `{name}` | {repository} | {difference:.0e} |", flush=True)
@@ -117,7 +128,8 @@ def _theirs(folder, python):
 def _train(tx, name):
     """Returns the parameters of all workers after each step, `[steps, workers, size]`.
 
-    The row of `def_a_sgd` compares the model that it evaluates.
+    The row of `def_a_sgd` compares the model that it evaluates, and that of `mtgc` the
+    models after each average of all workers.
     """
 
     def worker(curvature, optimum, noise):
@@ -133,7 +145,15 @@ def _train(tx, name):
         return lax.scan(step, (x, tx.init(x)), noise)[1]
 
     run = jax.vmap(worker, in_axes=(0, 0, 1), out_axes=1, axis_name="workers")
-    return run(problem.CURVATURES, problem.OPTIMA, problem.NOISE[: problem.STEPS])
+    losses = problem.CURVATURES, problem.OPTIMA, problem.NOISE[: problem.STEPS]
+    if name != "mtgc":
+        return run(*losses)
+    run = jax.vmap(run, in_axes=(0, 0, 1), out_axes=1, axis_name="hub")
+    path = run(
+        *(x.reshape(*x.shape[:-2], problem.HUBS, -1, problem.SIZE) for x in losses)
+    )
+    every = problem.PERIOD * problem.HUB_PERIOD
+    return path[every - 1 :: every].reshape(-1, problem.WORKERS, problem.SIZE)
 
 
 def _uniform():
