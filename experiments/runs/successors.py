@@ -1,9 +1,10 @@
-"""The systems of three papers beside the methods that followed them.
+"""The systems of four papers beside the methods that followed them.
 
 Each task is one of the system's own experiments:
 
 - compression: DEF and ARC-Top-K send one entry in 16, and ARC-Top-K a few more if the
   model is small.
+- orders: D-GraB and KH-SGD order the examples of four workers.
 - delays: APAM and Ringmaster with 100 workers, of which the i-th needs i seconds per
   gradient. With classes, there are 10 workers with one class each, and Ringleader.
 - hubs: Multi-Level Local SGD and MTGC. The data are shuffled, or each worker has one
@@ -11,13 +12,14 @@ Each task is one of the system's own experiments:
 
 Of several variants, and of several baselines, the table shows the best. With delays,
 it is the best on average over the last quarter of the run, not at its last evaluation.
+DeTAG's successor, GASLoC, is left out: only summaries of its paper were at hand.
 """
 
 import dataclasses
 import itertools
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, get_args
 
 import matplotlib.pyplot as plt
 import numpy as np
@@ -28,23 +30,25 @@ from decentral_jax._core.wording import counted
 from experiments import catalog, figures, report
 from experiments.catalog import Entry
 from experiments.data import images
+from experiments.html_report import Chart, Series
 from experiments.runs import apam, error_feedback, multi_level
 from experiments.settings import Network, RunOptions, check_at_least
-from experiments.training import models, results, resuming
-from experiments.training.loop import Setting
+from experiments.training import models, ordered, results, resuming, tasks
+from experiments.training.loop import Curves, Setting
 
-Name = Literal["compression", "delays", "delays-classes", "hubs", "hubs-classes"]
-TASKS = ("compression", "delays", "delays-classes", "hubs", "hubs-classes")
+Name = Literal[
+    "compression", "orders", "delays", "delays-classes", "hubs", "hubs-classes"
+]
 
 
 @dataclasses.dataclass
 class Successors(RunOptions):
-    """Compares DEF, APAM, and Multi-Level Local SGD with their successors.
+    """Compares DEF, D-GraB, APAM, and Multi-Level Local SGD with their successors.
 
-    The budget is 10 CPU minutes with MNIST, and 5 without.
+    The budget is half a CPU hour.
     """
 
-    tasks: tuple[Name, ...] = TASKS
+    tasks: tuple[Name, ...] = get_args(Name)
     """Which comparisons."""
     data_dir: Path | None = None
     """Folder with the files of MNIST for the task "compression"; without it, the task
@@ -67,6 +71,61 @@ class Study(NamedTuple):
     network: Network
     window: int = 1  # number of evaluations that each point of a curve averages
 
+    def train(
+        self, options: Successors, output: report.Output
+    ) -> tuple[list[results.Result], report.Table]:
+        """Adds a chart, and returns the best variant of each method and their table."""
+        setting = _shortened(self.setting, options.shorter)
+        memory, best = resuming.memory(options), []
+        for variants in map(dict, self.methods):
+            trained = results.run_all(
+                variants, setting, output.progress, self.title, memory, self.network
+            )
+            trained = [smoothed(result, self.window) for result in trained]
+            best.append(trained[results.lowest([result.loss for result in trained])])
+        output.chart(figures.chart(best, self.title))
+        return best, report.comparison(best, self.title)
+
+
+class Orders(NamedTuple):
+    """The task of D-GraB, logistic regression, which has only a train loss."""
+
+    title: str = "orders, 4 workers"
+    workers: int = 4
+    rates: tuple[float, ...] = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8, 1.6)
+
+    def train(
+        self, options: Successors, output: report.Output
+    ) -> tuple[list[results.Result], report.Table]:
+        """Does the same as `Study.train`."""
+        epochs, seeds = max(1, 30 // options.shorter), tuple(range(options.seeds))
+        task = tasks.load("logistic", None, None, None)._replace(epochs=epochs)
+        examples = len(task.x) // self.workers
+        orders = ordered.methods(examples, self.workers, epochs)
+        steps = np.arange(1, epochs + 1) * -(-examples // ordered.BATCH)
+
+        def trained(name):
+            def train():
+                with output.progress.bar(f"{self.title}: {name}", epochs) as bar:
+                    runs = self.workers, self.rates, seeds, bar.advance
+                    return {"loss": ordered.train(orders[name], task, *runs)[..., 1:]}
+
+            loss = resuming.memory(options).recall(name, train)["loss"]
+            none = np.full_like(loss, np.nan)
+            curves = Curves(steps, loss, none, none, none, np.nan)
+            return results.Result(name, curves, none[0, 0], none[0, 0], self.rates)
+
+        best, series, rows = [*map(trained, ("D-GraB", "KH-SGD", "D-RR"))], [], []
+        for result in best:
+            name, loss = result.name, result.at_best("train_loss")
+            rate = report.rate(self.rates, result.best)
+            curve = {"iterations": steps}, {"train loss": loss}
+            series.append(Series(name, *curve, f"rate {rate}"))
+            rows.append((name, report.spread(loss[:, -1], 4), rate))
+        output.chart(Chart(self.title, series, ("train loss",)))
+        columns = "algorithm", "train loss", "best rate"
+        return best, report.Table(self.title, columns, rows)
+
 
 def run(options: Successors, output: report.Output) -> dict[str, list[results.Result]]:
     """Prints one table, and writes it, a figure, and `successors.csv`.
@@ -75,24 +134,10 @@ def run(options: Successors, output: report.Output) -> dict[str, list[results.Re
       For each task, the results of the best variant of each method.
     """
     studies = [STUDIES[name](options) for name in options.tasks]
-    memory = resuming.memory(options)
-    found = {}
+    found, tables = {}, {}
     for study in studies:
-        found[study.title] = []
-        for variants in study.methods:
-            trained = results.run_all(
-                dict(variants),
-                _shortened(study.setting, options.shorter),
-                output.progress,
-                study.title,
-                memory,
-                study.network,
-            )
-            trained = [smoothed(result, study.window) for result in trained]
-            best = results.lowest([result.loss for result in trained])
-            found[study.title].append(trained[best])
-        output.chart(figures.chart(found[study.title], study.title))
-    output.table("successors", _table(found))
+        found[study.title], tables[study.title] = study.train(options, output)
+    output.table("successors", _joined(tables))
     of_task = (results.rows(best, task=title) for title, best in found.items())
     output.csv("successors", itertools.chain(*of_task))
     # One panel per task.
@@ -128,18 +173,18 @@ def smoothed(result: results.Result, window: int) -> results.Result:
     return result._replace(curves=curves._replace(**changed))
 
 
-def _table(found: Mapping[str, Sequence[results.Result]]) -> report.Table:
+def _joined(tables: Mapping[str, report.Table]) -> report.Table:
     """Joins the tables of all tasks."""
-    tables = {title: report.comparison(best, title) for title, best in found.items()}
-    first = next(iter(tables.values()))
-    # Replays on a single worker count no bytes.
-    rows = [
-        (title, *("" if cell == "0.00" else cell for cell in row))
-        for title, table in tables.items()
-        for row in table.rows
-    ]
+    widest = max(tables.values(), key=lambda table: len(table.columns))
+    rows = []
+    for title, table in tables.items():
+        for row in table.rows:
+            # Replays on a single worker count no bytes.
+            pairs = zip(table.columns, row, strict=True)
+            cells = {column: cell for column, cell in pairs if cell != "0.00"}
+            rows.append((title, *(cells.get(column, "") for column in widest.columns)))
     heading = "Systems, their successors, and the best baselines"
-    return report.Table(heading, ("task", *first.columns), rows, first.notes)
+    return report.Table(heading, ("task", *widest.columns), rows, widest.notes)
 
 
 def compression(options: Successors) -> Study:
@@ -155,11 +200,15 @@ def compression(options: Successors) -> Study:
         seeds=options.seeds,
     )
 
-    def ef21(compressor):
-        # Momentum of the gradients, as in the paper of ARC-Top-K.
-        return Entry(
-            lambda rate: optax.chain(optax.trace(0.9), dj.ef21(rate, compressor))
-        )
+    def variants(name, compressor):
+        # The theory of ARC-Top-K has EF21, and its authors' scripts error feedback.
+        def ef21(rate):
+            return optax.chain(optax.trace(0.9), dj.ef21(rate, compressor))
+
+        def ef(rate):
+            return dj.ef_sgd(optax.sgd(rate, momentum=0.9), compressor)
+
+        return {f"{name}, EF21": Entry(ef21), f"{name}, EF": Entry(ef)}
 
     # The sketch and the rows have one entry in 32 each.
     arc_top_k = dj.compression.arc_top_k(32, rank=1)
@@ -169,9 +218,9 @@ def compression(options: Successors) -> Study:
         setting=source.setting(shuffled=100.0),
         methods=[
             {"DEF": entries["DEF"]},
-            {"ARC-Top-K": ef21(arc_top_k)},
+            variants("ARC-Top-K", arc_top_k),
             # Its authors compare its time with that of top-k.
-            {"top-k": ef21(dj.compression.top_k(16))},
+            variants("top-k", dj.compression.top_k(16)),
             {"EF-SGD": entries["EF-SGD"], "CSER": entries["CSER"]},
         ],
         network=Network(bandwidth_mbit=0.8),
@@ -257,7 +306,7 @@ def hubs(options: Successors, shuffled: float = 100.0) -> Study:
     return Study(
         title="hubs, shuffled data" if shuffled else "hubs, one class per worker",
         setting=setting._replace(
-            parts=parts[order], rates=(0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
+            parts=parts[order], rates=(0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8)
         ),
         methods=[
             {
@@ -281,6 +330,7 @@ def hubs(options: Successors, shuffled: float = 100.0) -> Study:
 
 STUDIES = {
     "compression": compression,
+    "orders": lambda options: Orders(),
     "delays": delays,
     "delays-classes": lambda options: delays(options, classes=True),
     "hubs": hubs,

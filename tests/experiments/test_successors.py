@@ -26,6 +26,21 @@ def test_the_table_shows_the_best_variants(run):
     assert f"| hubs, shuffled data | {baseline} |" in table
 
 
+@pytest.mark.slow
+def test_orders_share_the_table_with_their_train_loss(run):
+    out = run(
+        "successors", "--tasks", "orders", "hubs", "--shorter", "10", "--seeds", "1"
+    )
+    rows = report.read_csv(out / "successors.csv")
+    last = {row["algorithm"]: row for row in rows if row["is_best_rate"] == "True"}
+    names = "D-GraB", "KH-SGD", "D-RR"
+    assert len({last[name]["train_loss"] for name in names}) == 3
+    table = (out / "successors.md").read_text()
+    for name in names:
+        loss, rate = float(last[name]["train_loss"]), last[name]["rate"]
+        assert f"| {name} |  | {loss:.4f} |  |  | {rate}" in table
+
+
 def test_smoothed_curves_end_with_the_mean_of_the_last_evaluations():
     losses = np.array([[[4.0, 2.0, 6.0, 1.0]]])
     curves = loop.Curves(np.arange(4), losses, losses, losses, losses, 0.0)
@@ -46,8 +61,8 @@ def test_def_and_arc_top_k_send_equally_many_bytes_on_mnist():
     image = np.zeros((1, 28, 28, 1), np.float32)
     dataset = study.setting.dataset._replace(x_train=image)
     study = study._replace(setting=study.setting._replace(dataset=dataset))
-    assert sent(study, "ARC-Top-K") == pytest.approx(sent(study, "DEF"), rel=0.05)
-    assert sent(study, "top-k") > 5 * sent(study, "DEF")
+    assert sent(study, "ARC-Top-K, EF") == pytest.approx(sent(study, "DEF"), rel=0.05)
+    assert sent(study, "top-k, EF") > 5 * sent(study, "DEF")
 
 
 def test_workers_and_hubs_have_different_classes():
