@@ -190,9 +190,9 @@ class Workers:
     def compiler_options(self) -> dict[str, Any]:
         """Options of XLA with which `spmd` compiles on these devices by default.
 
-        On TPU, nothing else runs during an all-reduce. With the following options, most
-        of it runs beside the backward pass, which takes more memory. Pass them to
-        `spmd` as `compiler_options`::
+        On TPU, nothing else runs during an all-reduce, even in JAX's `program_order`.
+        With the following options, most of it runs beside the backward pass, which
+        takes more memory. Pass them to `spmd` as `compiler_options`::
 
             workers.compiler_options | {
                 "xla_jf_crs_combiner_threshold_in_bytes": 2**21,
