@@ -190,7 +190,7 @@ def one_label(labels: np.ndarray, shorter: int) -> Study:
 
     In the published runs, clients with more images take more steps and have more
     weight, and each round begins without momentum. FedProx has the authors' default
-    strength; they publish the best of four. A seed takes one CPU hour.
+    strength; they publish the best of four. A seed takes 75 CPU minutes.
     """
     n, period = 10, max(1, 940 // shorter)
     size = np.bincount(labels).max()
