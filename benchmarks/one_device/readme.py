@@ -68,7 +68,7 @@ def _runs(program: dict[str, Any]) -> dict[str, Callable[[], jax.Array]]:
             return loss, optax.apply_updates(params, updates), opt_state
 
         def run():
-            loss, *state[:] = step(*state, batch)
+            loss, state[0], state[1] = step(state[0], state[1], batch)
             return loss
 
         return run
