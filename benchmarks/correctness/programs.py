@@ -113,11 +113,11 @@ def main() -> None:
 
 def _theirs(folder, python):
     """Returns what the authors' programs compute, by row."""
-    factor = dj.compression.low_rank(1).start(jnp.zeros(problem.SHAPE, jnp.float32))
+    factor = dj.compression.low_rank(1).start(jnp.zeros(problem.SHAPE))
     start = _orders(PROGRAMS["GarlGuo/CD-GraB"]["d_grab"], "d_grab")[0]
     with tempfile.TemporaryDirectory() as scratch:
         file = Path(scratch, "values.npz")
-        values = {"powersgd": np.asarray(factor, np.float64), "d_grab": start}
+        values = {"powersgd": np.asarray(factor), "d_grab": start}
         np.savez(file, **values, kernel_halving=_uniform())
         program = [python, "-m", "benchmarks.correctness.authors", folder, file]
         subprocess.run(program, check=True)

@@ -72,7 +72,7 @@ def test_equals_reference_in_float64(name, layout, x64):
     data = jax.tree.map(jnp.asarray, problem())
     path = LAYOUTS[layout](run, algorithm.shape)(data)
     assert path.dtype == np.float64
-    np.testing.assert_allclose(path, expected(name), rtol=0, atol=1e-10)
+    np.testing.assert_allclose(path, expected(name), rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)

@@ -362,7 +362,8 @@ def _arc_top_k(compressor, momentum):
 def _powersgd(g, x, lr, steps):
     """Sends the whole bias, and the kernel, [2, 3], as two factors of rank 1."""
     bias, kernel = slice(0, 4), slice(4, 10)
-    q0 = np.asarray(C.low_rank(1).start(np.zeros((2, 3), np.float32)), np.float64)
+    with jax.enable_x64(True):
+        q0 = np.asarray(C.low_rank(1).start(np.zeros((2, 3))))
     whole = compression.def_sgd(
         only(bias, g, (4,)), x[bias], 8, lr, steps, lambda t, i, v: v, 0.0, 0.5
     ).params
@@ -556,7 +557,7 @@ def _master(name, trace, number, finds_optimum, **options):
     """Ringmaster or Ringleader; `number` is their own argument."""
     momentum = 0.5
 
-    def build(optimizer, trace, number, axis_name="workers"):
+    def _build(optimizer, trace, number, axis_name="workers"):
         master = getattr(dj, name)(optimizer, number)
         return dj.asynchronous(master, trace, axis_name=axis_name)
 
@@ -569,7 +570,7 @@ def _master(name, trace, number, finds_optimum, **options):
         return asynchronous.held(path, trace.workers, trace.staleness, 8)
 
     return _algorithm(
-        build,
+        _build,
         reference,
         finds_optimum=finds_optimum,
         local=momentum_sgd(momentum),
