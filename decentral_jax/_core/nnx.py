@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import jax
+from jax.core import Tracer
 
 from decentral_jax._core.numbers import PyTree
 
@@ -27,6 +28,34 @@ def values(tree: PyTree) -> PyTree:
         return x.get_raw_value() if is_variable(x) else x
 
     return jax.tree.map(value, tree, is_leaf=is_variable)
+
+
+def variables_of(tree: PyTree) -> list[Any]:
+    """Returns all variables, without their paths: every step needs them."""
+    kind = sys.modules["flax.nnx"].Variable
+    found = []
+
+    def is_variable(x):
+        # `isinstance` takes ten times as long.
+        if is_found := kind in type(x).__mro__:
+            found.append(x)
+        return is_found
+
+    jax.tree.leaves(tree, is_leaf=is_variable)
+    return found
+
+
+def set_values(variables: Sequence[Any], new: Sequence[PyTree]) -> None:
+    """Gives variables the results of one call as their values."""
+    # For each variable, Flax checks twice that no tracer escapes through it, which
+    # takes fifty times as long as the assignment. Results are all tracers, or none.
+    slot = getattr(sys.modules["flax.nnx"].Variable, "_raw_value", None)
+    is_traced = any(isinstance(x, Tracer) for x in jax.tree.leaves(new)[:1])
+    for variable, value in zip(variables, new, strict=True):
+        if slot is None or is_traced:
+            variable.set_raw_value(value)
+        else:
+            slot.__set__(variable, value)
 
 
 def is_optimizer(x: object) -> bool:

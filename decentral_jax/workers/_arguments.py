@@ -74,6 +74,16 @@ class Arguments:
         """Whether all arguments are the workers' own, with worker axes."""
         return not (self.shared or self.static or self.batch)
 
+    @property
+    def static_places(self) -> set[int | str]:
+        """Names and positions at which a call may pass static arguments."""
+        parameters = self._signature.parameters.values() if self.static else ()
+        return {*self.static} | {
+            i
+            for i, p in enumerate(parameters)
+            if p.name in self.static and p.kind != p.KEYWORD_ONLY
+        }
+
     def placed(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> tuple[tuple[Any, ...], Mapping[str, Any]]:

@@ -14,7 +14,7 @@ from typing import Any
 
 import jax
 
-from decentral_jax._core.nnx import outermost
+from decentral_jax._core.nnx import outermost, set_values, variables_of
 from decentral_jax._core.numbers import PyTree
 
 logger = logging.getLogger(__name__)
@@ -32,16 +32,15 @@ class InPlace:
 
     def write(self, arguments: PyTree) -> Any:
         """Gives the caller's variables their new values, and returns the results."""
-        variables = _variables(arguments)
-        for place, value in zip(self.places, self.values, strict=True):
-            variables[place].set_raw_value(value)
+        variables = variables_of(arguments)
+        set_values([variables[place] for place in self.places], self.values)
         return self.results
 
     def aligned(
         self, arguments: PyTree, change: Callable[[Any, Any], Any]
     ) -> list[Any]:
         """Returns `change(value, old)` for all values and those of the arguments."""
-        variables = _variables(arguments)
+        variables = variables_of(arguments)
         old = [variables[place].get_raw_value() for place in self.places]
         return jax.tree.map(change, self.values, old)
 
@@ -132,21 +131,6 @@ class Changes:
                 kind,
             )
         return [i for i in others if isinstance(self._variables[i][1], metrics)]
-
-
-def _variables(arguments: PyTree) -> list[Any]:
-    """Returns all variables, without their paths: every step needs them."""
-    kind = sys.modules["flax.nnx"].Variable
-    found = []
-
-    def is_variable(x):
-        # `isinstance` takes ten times as long.
-        if is_found := kind in type(x).__mro__:
-            found.append(x)
-        return is_found
-
-    jax.tree.leaves(arguments, is_leaf=is_variable)
-    return found
 
 
 def _used(program: Any, results: set[int]) -> set[int]:

@@ -21,6 +21,7 @@ from decentral_jax.processes._watch import calls
 from decentral_jax.workers._arguments import Arguments
 from decentral_jax.workers._in_place import Changes, InPlace
 from decentral_jax.workers._layout import inside_jit
+from decentral_jax.workers._objects import Objects, unflattened
 from decentral_jax.workers._specialize import Specializer, remember
 
 P = ParamSpec("P")
@@ -72,6 +73,7 @@ class Spmd(Generic[P, R]):
         self._has_processes = not layout.replicated.is_fully_addressable
         self._specializer = Specializer(self._has_processes) if specialize else None
         self._chooses = bool(specialize or layout.inner or self._has_processes)
+        self._objects = Objects(arguments.static_places)
         self._compared: set[Hashable] = set()
         self._jitted: dict[Hashable, Wrapped] = {}
         self._nested = self._compiled(())
@@ -85,9 +87,10 @@ class Spmd(Generic[P, R]):
         return self._jitted[key]
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        flat, held = self._objects.flattened(args, kwargs)
         try:
             with self._layout.own_mesh():
-                placed = self._arguments.placed(args, kwargs)
+                placed = self._arguments.placed(*flat)
                 if self._chooses:
                     results = self._run(self._choose(*placed), *placed)
                 else:
@@ -99,7 +102,7 @@ class Spmd(Generic[P, R]):
             self.one_worker(*args, **kwargs)
             raise
         if isinstance(results, InPlace):
-            own, _, _ = self._arguments.by_role(args, kwargs)
+            own, _, _ = self._arguments.by_role(*held)
             return results.write(self._arguments.named(own))
         return results
 
@@ -126,7 +129,7 @@ class Spmd(Generic[P, R]):
         if self._layout.inner and not is_traced:
             shardings = tuple(map(_sharding_of, own_leaves))
         if self._specializer and not (is_traced or inside_jit()):
-            trace = functools.partial(self._trace, own, shared, static)
+            trace = functools.partial(self._trace, args, kwargs)
             run, counters = self._specializer.choose(
                 types, own_leaves, shared_leaves, trace
             )
@@ -134,8 +137,9 @@ class Spmd(Generic[P, R]):
         jitted = self._compiled(*key)
         return _Program(jitted, counters, (key, types), is_traced)
 
-    def _trace(self, own: PyTree, shared: PyTree, static: Mapping[str, Any]) -> Any:
+    def _trace(self, args: Any, kwargs: Any) -> Any:
         """Traces one worker's program, in the layout in which it runs."""
+        own, shared, static = self._arguments.separate(*unflattened(args, kwargs))
         self._arguments.check(own, shared)
         setting = self._arguments, bool(self._donate_argnums), static
         found = []
@@ -224,7 +228,7 @@ def _all_workers(
 
     @functools.wraps(arguments.fn)
     def all_workers(*args, **kwargs):
-        own, shared, static = arguments.separate(args, kwargs)
+        own, shared, static = arguments.separate(*unflattened(args, kwargs))
 
         def one_worker(own, shared):
             traced = _traced(arguments, bool(donate_argnums), static, own, shared)

@@ -1,0 +1,137 @@
+"""Flax nnx objects among the arguments of a step, flattened in little time.
+
+JAX flattens such an object by calling Python for each of its modules and variables,
+which can take longer than the step. A training loop passes the same objects again and
+again, and only the values of their variables change. It is enough to check that, and to
+read these values.
+"""
+
+import dataclasses
+import itertools
+import operator
+import sys
+import weakref
+from collections.abc import Container, Mapping
+from typing import Any
+
+import jax
+
+from decentral_jax._core.nnx import variables_of
+from decentral_jax._core.numbers import PyTree
+
+Call = tuple[tuple[Any, ...], Mapping[str, Any]]
+
+
+@jax.tree_util.register_dataclass
+@dataclasses.dataclass
+class Flat:
+    """An nnx object on its way into a jitted function."""
+
+    leaves: list[Any]
+    structure: Any = dataclasses.field(metadata={"static": True})
+
+
+def unflattened(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Call:
+    """Returns the arguments of a call with an object in place of each `Flat`."""
+
+    def restored(x):
+        return x.structure.unflatten(x.leaves) if isinstance(x, Flat) else x
+
+    return tuple(map(restored, args)), {k: restored(x) for k, x in kwargs.items()}
+
+
+class Objects:
+    """Flattens the nnx objects that one function receives as whole arguments.
+
+    It leaves the arguments at the `static` positions and names as they are, and keeps
+    no object alive.
+    """
+
+    def __init__(self, static: Container[int | str]):
+        self._static = static
+        # By position or name: the object of the last call, and what is known of it.
+        self._last: dict[int | str, tuple[weakref.ref, _Outline | None]] = {}
+
+    def flattened(
+        self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> tuple[Call, Call]:
+        """Returns the arguments with a `Flat` in place of each nnx object.
+
+        In the second result, trees with the caller's variables take their place.
+        """
+        kind = getattr(sys.modules.get("flax.nnx"), "Pytree", None)
+        flat, held = (list(args), dict(kwargs)), (list(args), dict(kwargs))
+        for i, given in enumerate((enumerate(args), kwargs.items())):
+            for place, x in given:
+                if kind in type(x).__mro__ and place not in self._static:
+                    flat[i][place], held[i][place] = self._flat(place, x)  # pyright: ignore
+        return (tuple(flat[0]), flat[1]), (tuple(held[0]), held[1])
+
+    def _flat(self, place: int | str, x: Any) -> tuple[Flat, PyTree]:
+        reference, outline = self._last.get(place, (lambda: None, None))
+        is_known = reference() is x
+        if is_known and outline and (leaves := outline.leaves()) is not None:
+            return Flat(leaves, outline.structure), outline.variables
+        # The outline of an object that comes only once would be in vain.
+        leaves, structure = jax.tree.flatten(x)
+        last = weakref.ref(self)
+
+        def forget(_):
+            if objects := last():
+                objects._last.pop(place, None)
+
+        outline = _Outline(x, structure) if is_known else None
+        self._last[place] = weakref.ref(x, forget), outline
+        return Flat(leaves, structure), x
+
+
+class _Outline:
+    """What determines the structure of an nnx object, to notice any change of it."""
+
+    def __init__(self, root: Any, structure: Any):
+        nnx = sys.modules["flax.nnx"]
+        self.structure, self.variables = structure, variables_of(root)
+        # Views of what the containers in the object hold. They follow changes.
+        self._views: list[Any] = []
+
+        def is_part(node):
+            if isinstance(node, nnx.Pytree):
+                node = vars(node)
+            elif type(node) is nnx.State:
+                node = node.raw_mapping
+            if type(node) is dict:
+                self._views += node.keys(), node.values()
+            elif type(node) is list:
+                self._views.append(node)
+            else:
+                return not isinstance(node, tuple)
+            return False
+
+        # Variables, arrays, and nodes of other types, which JAX flattens in each call.
+        self._parts = jax.tree.leaves(root, is_leaf=is_part)
+        self._places = [
+            i
+            for i, part in enumerate(self._parts)
+            if nnx.Variable in type(part).__mro__
+        ]
+        self._contents = list(itertools.chain(*self._views))
+        self._rest = self._read()[1]
+
+    def leaves(self) -> list[Any] | None:
+        """Returns the object's present leaves, or None if its structure may differ."""
+        # A node of another type could replace its variables unnoticed.
+        if len(self._places) < len(self.variables):
+            return None
+        if not all(map(operator.is_, itertools.chain(*self._views), self._contents)):
+            return None
+        leaves, rest = self._read()
+        return leaves if rest == self._rest else None
+
+    def _read(self) -> tuple[list[Any], Any]:
+        """Returns the leaves, and what may change while all containers keep theirs."""
+        parts = self._parts.copy()
+        for i in self._places:
+            parts[i] = parts[i].get_raw_value()
+        leaves, structure = jax.tree.flatten(parts)
+        metadata = [variable.get_metadata() for variable in self.variables]
+        return leaves, (structure, metadata, list(map(len, self._views)))
