@@ -103,7 +103,7 @@ def main() -> None:
     print("| algorithm | program | largest difference |\n|---|---|---|")
     for repository, algorithms in PROGRAMS.items():
         for name, tx in algorithms.items():
-            if name not in theirs:
+            if not (options.folder / repository.partition("/")[2]).is_dir():
                 print(f"| `{name}` | {repository} | no clone |")
                 continue
             ours = _orders(tx, name)[1:] if name in ORDERS else _train(tx, name)

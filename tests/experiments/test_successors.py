@@ -61,8 +61,10 @@ def test_def_and_arc_top_k_send_equally_many_bytes_on_mnist():
     image = np.zeros((1, 28, 28, 1), np.float32)
     dataset = study.setting.dataset._replace(x_train=image)
     study = study._replace(setting=study.setting._replace(dataset=dataset))
-    assert sent(study, "ARC-Top-K, EF") == pytest.approx(sent(study, "DEF"), rel=0.05)
-    assert sent(study, "top-k, EF") > 5 * sent(study, "DEF")
+    budget = sent(study, "DEF")
+    for variant in ("EF", "EF21"):
+        assert sent(study, f"ARC-Top-K, {variant}") == pytest.approx(budget, rel=0.05)
+        assert sent(study, f"top-k, {variant}") > 5 * budget
 
 
 def test_workers_and_hubs_have_different_classes():
