@@ -71,7 +71,9 @@ class TopK(Codec):
     def _add(self, total: jax.Array, payload: PyTree, like: Like) -> jax.Array:
         """Adds the kept entries in place."""
         values, positions = payload
-        return put(total, positions, total[positions] + values.astype(total.dtype))
+        return total.at[positions].add(
+            values.astype(total.dtype), indices_are_sorted=True, unique_indices=True
+        )
 
 
 def _largest(x: jax.Array, k: int) -> jax.Array:
