@@ -46,11 +46,11 @@ def variables_of(tree: PyTree) -> list[Any]:
 
 
 def set_values(variables: Sequence[Any], new: Sequence[PyTree]) -> None:
-    """Gives variables the results of one call as their values."""
+    """Gives variables new values, without the hooks that they may have."""
     # For each variable, Flax checks twice that no tracer escapes through it, which
-    # takes fifty times as long as the assignment. Results are all tracers, or none.
+    # takes fifty times as long as the assignment.
     slot = getattr(sys.modules["flax.nnx"].Variable, "_raw_value", None)
-    is_traced = any(isinstance(x, Tracer) for x in jax.tree.leaves(new)[:1])
+    is_traced = any(isinstance(x, Tracer) for x in jax.tree.leaves(new))
     for variable, value in zip(variables, new, strict=True):
         if slot is None or is_traced:
             variable.set_raw_value(value)

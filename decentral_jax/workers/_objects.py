@@ -11,7 +11,7 @@ import itertools
 import operator
 import sys
 import weakref
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Any
 
 import jax
@@ -40,6 +40,11 @@ def unflattened(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Call:
     return tuple(map(restored, args)), {k: restored(x) for k, x in kwargs.items()}
 
 
+def _call(by_place: dict[Any, Any], positional: int) -> Call:
+    """Divides arguments into the positional ones and those with names."""
+    return tuple(map(by_place.pop, range(positional))), by_place
+
+
 class Objects:
     """Flattens the nnx objects that one function receives as whole arguments.
 
@@ -50,7 +55,7 @@ class Objects:
     def __init__(self, static: Container[int | str]):
         self._static = static
         # By position or name: the object of the last call, and what is known of it.
-        self._last: dict[int | str, tuple[weakref.ref, _Outline | None]] = {}
+        self._last: dict[int | str, tuple[Callable[[], Any], _Outline | None]] = {}
 
     def flattened(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
@@ -60,37 +65,36 @@ class Objects:
         In the second result, trees with the caller's variables take their place.
         """
         kind = getattr(sys.modules.get("flax.nnx"), "Pytree", None)
-        flat, held = (list(args), dict(kwargs)), (list(args), dict(kwargs))
-        for i, given in enumerate((enumerate(args), kwargs.items())):
-            for place, x in given:
-                if kind in type(x).__mro__ and place not in self._static:
-                    flat[i][place], held[i][place] = self._flat(place, x)  # pyright: ignore
-        return (tuple(flat[0]), flat[1]), (tuple(held[0]), held[1])
+        flat = dict(enumerate(args)) | dict(kwargs)
+        held = flat.copy()
+        for place, x in held.items():
+            if kind in type(x).__mro__ and place not in self._static:
+                flat[place], held[place] = self._flat(place, x)
+        return _call(flat, len(args)), _call(held, len(args))
 
     def _flat(self, place: int | str, x: Any) -> tuple[Flat, PyTree]:
         reference, outline = self._last.get(place, (lambda: None, None))
-        is_known = reference() is x
-        if is_known and outline and (leaves := outline.leaves()) is not None:
-            return Flat(leaves, outline.structure), outline.variables
-        # The outline of an object that comes only once would be in vain.
-        leaves, structure = jax.tree.flatten(x)
-        last = weakref.ref(self)
+        if reference() is not x:
+            # The outline of an object that comes only once would be in vain.
+            self._last[place] = weakref.ref(x, self._forgetting(place)), None
+        elif outline is None or outline.is_whole:
+            if outline and (leaves := outline.leaves()) is not None:
+                return Flat(leaves, outline.structure), outline.variables
+            self._last[place] = reference, _Outline(x)
+        return Flat(*jax.tree.flatten(x)), x
 
-        def forget(_):
-            if objects := last():
-                objects._last.pop(place, None)
-
-        outline = _Outline(x, structure) if is_known else None
-        self._last[place] = weakref.ref(x, forget), outline
-        return Flat(leaves, structure), x
+    def _forgetting(self, place: int | str) -> Callable[[Any], Any]:
+        """Returns a callback that drops an outline, and with it the object's arrays."""
+        alive = weakref.ref(self)
+        return lambda _: (objects := alive()) and objects._last.pop(place, None)
 
 
 class _Outline:
     """What determines the structure of an nnx object, to notice any change of it."""
 
-    def __init__(self, root: Any, structure: Any):
+    def __init__(self, root: Any):
         nnx = sys.modules["flax.nnx"]
-        self.structure, self.variables = structure, variables_of(root)
+        self.structure, self.variables = jax.tree.structure(root), variables_of(root)
         # Views of what the containers in the object hold. They follow changes.
         self._views: list[Any] = []
 
@@ -114,14 +118,13 @@ class _Outline:
             for i, part in enumerate(self._parts)
             if nnx.Variable in type(part).__mro__
         ]
+        # Whether no variable is in such a node, which could replace it unnoticed.
+        self.is_whole = len(self._places) == len(self.variables)
         self._contents = list(itertools.chain(*self._views))
         self._rest = self._read()[1]
 
     def leaves(self) -> list[Any] | None:
         """Returns the object's present leaves, or None if its structure may differ."""
-        # A node of another type could replace its variables unnoticed.
-        if len(self._places) < len(self.variables):
-            return None
         if not all(map(operator.is_, itertools.chain(*self._views), self._contents)):
             return None
         leaves, rest = self._read()

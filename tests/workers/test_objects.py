@@ -156,9 +156,16 @@ def test_a_step_keeps_no_object_alive(workers):
 
 
 def test_no_tracer_escapes_through_a_variable(workers):
-    step, (model, optimizer) = workers.spmd(train), objects(workers)
+    """Under `jax.jvp`, only the results that depend on the input are tracers."""
+
+    def count(counts, x):
+        counts[0][...] += 1
+        counts[1][...] += x
+
+    step, x = workers.spmd(count), jnp.ones(N)
+    counts = nnx.List([Count(x), Count(x)])
     with pytest.raises(errors.TraceContextError):
-        jax.jit(lambda: step(model, optimizer))()
+        jax.jvp(lambda x: step(counts, x), (x,), (x,))
 
 
 def test_static_and_shared_objects(workers):
