@@ -2,11 +2,12 @@
 
 `python -m benchmarks.compiled.compression` compiles the steps that
 `benchmarks.one_device.compression` measures for eight TPU v5e, which this machine does
-not need to have, with one worker each and the parameters of a language model. The unit
-is one read and one write of parameters, residual, and momentum. The last column has
-what compression and error feedback add to a step with momentum, apart from waiting for
-the links. The times are estimates of the compiler. It has none for sorting, so that
-top-k is left out.
+not need to have, with one worker each and the parameters of a language model. It prints
+the same table, without the time in which a chip waits for the links.
+
+The times are estimates of the compiler. It has none for sorting, and for reading or
+writing entries at computed places. Where a step does so with large arrays, the table
+has the time of all other operations, after a ">".
 
 Requires the extra `tpu`.
 """
@@ -15,23 +16,30 @@ import os
 
 os.environ["JAX_PLATFORMS"] = "cpu"
 
+import logging
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 import jax
+import optax
 
 import decentral_jax as dj
 from benchmarks.compiled.language_model import SIZES, abstract
 from benchmarks.compiled.programs import devices, initial_state, simulated, stacked
 from benchmarks.compiled.schedule import Times
-from benchmarks.one_device.compression import VARIANTS, passes, step
+from benchmarks.one_device.compression import SGD, passes, step, table, variants
 from benchmarks.support import command
 from decentral_jax._core.numbers import PyTree
 
 
 def main() -> None:
     """Runs the benchmark and prints a table in Markdown."""
-    command.parser(__doc__).parse_args()
+    parser = command.parser(__doc__)
+    parser.add_argument("--before", type=Path, help="checkout of another version")
+    parser.add_argument("--only", nargs="+", help="columns; default: all")
+    options = parser.parse_args()
+    rows = variants(options.before)
     workers = dj.Workers(8, list(devices("v5e:2x4")))
     params = stacked(abstract(SIZES["42M"])[0], workers)
 
@@ -39,20 +47,25 @@ def main() -> None:
         lowered = workers.spmd(step, donate_argnums=0).lower(state)
         return simulated(lowered, workers).times
 
-    unit = times(passes, [params] * 3).total
-    print(f"jax {jax.__version__}\n")
-    print("| step | ms | waiting for links, ms | beyond momentum, in units |")
-    print("|---|---|---|---|")
-    alone = None
-    for name, tx in VARIANTS.items():
-        if "top-k" in name:
-            continue
-        state = params, initial_state(tx, params, workers)
-        found = times(partial(step, tx), state)
-        computing = found.total - found.exposed
-        alone = alone or computing
-        cells = f"{1e3 * found.total:.2f}", f"{1e3 * found.exposed:.2f}"
-        print(f"| {name} | {' | '.join(cells)} | {(computing - alone) / unit:.1f} |")
+    def times_of(tx: optax.GradientTransformation) -> Times:
+        return times(partial(step, tx), (params, initial_state(tx, params, workers)))
+
+    # This program compiles many steps on purpose, which the library advises against.
+    logging.getLogger("decentral_jax").setLevel(logging.ERROR)
+    unit, alone = times(passes, [params] * 3).total, times_of(SGD).total
+    print(f"jax {jax.__version__}")
+    print(f"unit {1e3 * unit:.2f} ms, momentum {1e3 * alone:.2f} ms\n", flush=True)
+    cells = {}
+    for row, steps in rows.items():
+        for name in steps.keys() & (options.only or steps):
+            found = times_of(steps[name])
+            added = (found.total - found.exposed - alone) / unit
+            unknown = found.irregular / unit
+            is_bound = unknown >= 0.05  # it would show in the figure
+            cells[row + name] = (
+                f">{added - unknown:.1f}" if is_bound else f"{added:.1f}"
+            )
+    print(table(rows, cells))
 
 
 if __name__ == "__main__":

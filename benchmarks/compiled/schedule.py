@@ -64,6 +64,7 @@ FREE |= {"send-done", "recv", "recv-done"}
 # several arrays seen as one.
 MARKERS = re.compile(r'_target="(AsyncCollective(Start|Done)|ConcatBitcast)"')
 REDUCTIONS = ("all-reduce", "all-gather", "reduce-scatter", "all-to-all")
+IRREGULAR = ("sort", "gather", "scatter")
 PERMUTE = "collective-permute"
 
 
@@ -85,6 +86,8 @@ class Times:
       total: Duration.
       transfer: Duration of all transfers, as if each ran alone.
       exposed: Time during which nothing but transfers runs.
+      irregular: Part of `total` for operations without an estimate that sort, gather,
+        or scatter. They may take many times as long.
       sent: Bytes sent to other workers over the links of a slice, with the convention
         of `dj.communication_cost`.
       inside: Bytes sent to other chips of the same worker.
@@ -95,6 +98,7 @@ class Times:
     total: float = 0.0
     transfer: float = 0.0
     exposed: float = 0.0
+    irregular: float = 0.0
     sent: float = 0.0
     inside: float = 0.0
     between_slices: float = 0.0
@@ -224,7 +228,10 @@ class Schedule:
                 times.transfer += alone
                 ends[chain] = times.total + alone
                 self._left[chain] = max(self._links_of[chain], 1)
-        times.total += self._seconds(operation)
+        seconds = self._seconds(operation)
+        times.total += seconds
+        if not _cycles(operation) and self._is_irregular(operation):
+            times.irregular += seconds
         for chain in chains:
             self._left[chain] -= 1
             if not self._left[chain]:
@@ -232,14 +239,18 @@ class Schedule:
 
     def _seconds(self, operation: Operation) -> float:
         """Returns how long the operation computes."""
-        estimate = re.search(r'"estimated_cycles":"(\d+)"', operation.line)
-        if estimate and int(estimate[1]):
-            return int(estimate[1]) / self._chip.clock
+        if cycles := _cycles(operation):
+            return cycles / self._chip.clock
         fused = self._parts.get(_called(operation, "calls"), [])
         if any(MARKERS.search(one.line) for one in (operation, *fused)):
             return 0.0
         arrays = [operation.shape, *(self._shapes[name] for name in operation.operands)]
         return sum(sum(_sizes(shape)) for shape in arrays) / self._chip.memory
+
+    def _is_irregular(self, operation: Operation) -> bool:
+        """Returns whether the data decide which entries the operation moves where."""
+        fused = self._parts.get(_called(operation, "calls"), [])
+        return operation.opcode in IRREGULAR or any(map(self._is_irregular, fused))
 
     def _permute(self, operation: Operation) -> tuple[float, dict[Link, float]]:
         """Returns the bytes of a permute, and the seconds that each link takes."""
@@ -334,6 +345,12 @@ def _wait(times: Times, end: float) -> None:
     """Waits for the end of a transfer."""
     times.exposed += max(0.0, end - times.total)
     times.total = max(times.total, end)
+
+
+def _cycles(operation: Operation) -> int:
+    """Returns the compiler's estimate for an operation, or 0 if it has none."""
+    found = re.search(r'"estimated_cycles":"(\d+)"', operation.line)
+    return int(found[1]) if found else 0
 
 
 def _chain(operation: Operation) -> str:

@@ -1,13 +1,15 @@
 """Measures the compute cost of compression, with all workers on one device.
 
-`python -m benchmarks.one_device.compression` compares a step with momentum, compressor,
-and error feedback under `vmap` with one read and one write of parameters, residual, and
-momentum. It also prints how much the compressor and the error feedback add to a step
-with momentum alone.
+`python -m benchmarks.one_device.compression` prints the time that each compressor adds
+to a step with momentum, with and without error feedback. The unit is one read and one
+write of parameters, residual, and momentum. With `--before CHECKOUT`, another version
+of the library takes turns with this one.
 """
 
 import itertools
 from functools import partial
+from pathlib import Path
+from types import ModuleType
 
 import jax
 import jax.numpy as jnp
@@ -15,42 +17,84 @@ import numpy as np
 import optax
 
 import decentral_jax as dj
-from benchmarks.support import command
-from benchmarks.support.timing import in_turn, machine, ratio, table
+from benchmarks.support import command, versions
+from benchmarks.support.timing import in_turn, machine
 from decentral_jax._core.wording import counted
+from decentral_jax._exchange.axis import WorkerAxis
 
-C, SGD = dj.compression, optax.sgd(0.01, momentum=0.9)
-VARIANTS = {
-    "momentum SGD": SGD,
-    "DEF, ratio 64": dj.def_sgd(SGD, C.random_block(64)),
-    "EF, ratio 64": dj.ef_sgd(SGD, C.random_block(64)),
-    "EF, sign": dj.ef_sgd(SGD, C.sign()),
-    "EF, 4 bits": dj.ef_sgd(SGD, C.quantize(4)),
-    "EF, top-one, ratio 64": dj.ef_sgd(SGD, C.top_one(64)),
-    "EF, top-k, ratio 64": dj.ef_sgd(SGD, C.top_k(64)),
-}
+SGD = optax.sgd(0.01, momentum=0.9)
+Steps = dict[str, optax.GradientTransformation]
 
 
 def main() -> None:
-    """Runs the benchmark and prints the results."""
+    """Runs the benchmark and prints one table in Markdown per model."""
     parser = command.parser(__doc__)
     parser.add_argument("--repeats", type=int, default=15)
     parser.add_argument("--workers", type=int, default=8)
+    parser.add_argument("--before", type=Path, help="checkout of another version")
     options = parser.parse_args()
+    rows = variants(options.before)
     print(machine())
     for width in (128, 560):
         params = _params(width, options.workers)
         size = sum(x.size for x in jax.tree.leaves(params)) // options.workers
-        runs = {"read and write": _in_place(passes, [params] * 3)}
-        runs |= {name: _step(tx, params) for name, tx in VARIANTS.items()}
+        runs = {"unit": _in_place(passes, [params] * 3), "alone": _step(SGD, params)}
+        for row, steps in rows.items():
+            runs |= {row + name: _step(tx, params) for name, tx in steps.items()}
         times = in_turn(runs, options.repeats)
+        unit, alone = times["unit"], times["alone"]
         print(f"\n{counted(options.workers, 'worker')} x {size:,} parameters")
-        print(table(times))
-        for name in VARIANTS:
-            print(ratio(times, name, "read and write"))
-        for name in list(VARIANTS)[1:]:
-            added = (times[name] - times["momentum SGD"]) / times["read and write"]
-            print(f"{name}, beyond momentum: {np.median(added):.3f}")
+        print(f"unit {np.median(unit):.2f} ms, momentum {np.median(alone):.2f} ms\n")
+        added = {name: np.median((t - alone) / unit) for name, t in times.items()}
+        print(table(rows, {name: f"{x:.2f}" for name, x in added.items()}))
+
+
+def variants(before: Path | None) -> dict[str, Steps]:
+    """Returns the optimizers to compare, by row and column of the table."""
+    rows = {"with feedback": _with_feedback(dj)}
+    if before is not None:
+        rows["before"] = _with_feedback(versions.imported(before))
+    rows["without feedback"] = {
+        name: optax.chain(SGD, _compressed(compressor))
+        for name, compressor in _compressors(dj).items()
+    }
+    return rows
+
+
+def table(rows: dict[str, Steps], cells: dict[str, str]) -> str:
+    """Formats a table of `variants`; the key of a cell is its row plus its column."""
+    columns = list(rows["with feedback"])
+    lines = [["added units", *columns], ["---"] * (len(columns) + 1)]
+    lines += [[row, *(cells.get(row + name, "") for name in columns)] for row in rows]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def _compressors(library: ModuleType) -> dict[str, dj.compression.Compressor]:
+    return {
+        "random block": library.compression.random_block(64),
+        "signs": library.compression.sign(),
+        "4 bits": library.compression.quantize(4),
+        "top-one": library.compression.top_one(64),
+        "top-k": library.compression.top_k(64),
+    }
+
+
+def _with_feedback(library: ModuleType) -> Steps:
+    compressors = _compressors(library)
+    steps = {name: library.ef_sgd(SGD, c) for name, c in compressors.items()}
+    return {"DEF": library.def_sgd(SGD, compressors["random block"]), **steps}
+
+
+def _compressed(compressor: dj.compression.Compressor) -> optax.GradientTransformation:
+    """Returns a transformation that averages compressed updates, and keeps no error."""
+
+    def update(updates, count, params=None):
+        leaves, structure = jax.tree.flatten(updates)
+        axis = WorkerAxis.bind("workers")
+        _, mean, _ = compressor.average(axis.step_key(0, count), leaves, (), axis)
+        return structure.unflatten(mean), count + 1
+
+    return optax.GradientTransformation(lambda params: jnp.zeros([], jnp.int32), update)
 
 
 def _params(width, workers):

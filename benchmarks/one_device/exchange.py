@@ -2,7 +2,8 @@
 
 `python -m benchmarks.one_device.exchange` trains a transformer of the size of
 DistilGPT-2 with DiLoCo on random tokens, with all workers on one device. It prints how
-long the steps with an exchange take, in units of the steps between them.
+long the steps with an exchange take, in units of the steps between them, and the
+messages of an exchange between eight devices.
 """
 
 import time
@@ -45,6 +46,7 @@ def main() -> None:
     shape = options.workers, options.tokens + 1
     tokens = np.random.default_rng(0).integers(VOCABULARY, size=shape, dtype=np.int32)
     params = model.init(jax.random.key(0), tokens[0, :-1])["params"]
+    costs = dj.communication_costs(tx, params, axis_sizes={"workers": 8})
     params = workers.replicate(params)
     state = workers.spmd(tx.init)(params)
     run = workers.spmd(step, donate_argnums=(0, 1))
@@ -61,9 +63,9 @@ def main() -> None:
     print(f"step without an exchange: {np.median(plain):.2f} s")
     longer = np.median(rows[:, -1] / plain)
     print(f"step with an exchange: {longer:.2f} times as long")
-    # From the medians: one step that another program delays would change the mean.
-    mean = 1 + (longer - 1) / options.period
+    mean = np.median(rows.mean(1) / rows[:, :-1].mean(1))
     print(f"mean over a period: {mean:.3f} times as long")
+    print(f"messages per exchange: {max(cost.count for cost in costs)}")
 
 
 if __name__ == "__main__":

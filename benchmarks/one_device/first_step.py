@@ -5,6 +5,7 @@ workers on one device, with plain SGD and with one algorithm of each family. It 
 prints the messages per exchange of the same model on eight devices.
 """
 
+import gc
 import logging
 import time
 
@@ -110,6 +111,9 @@ def _first_step(
         return optax.apply_updates(params, updates), state
 
     carry = workers.replicate((params, tx.init(params)))
+    # Otherwise, Python would search the programs of all earlier algorithms for garbage.
+    gc.collect()
+    gc.freeze()
     start = time.process_time()
     jax.block_until_ready(workers.spmd(step)(carry, jnp.ones(workers.shape)))
     return time.process_time() - start

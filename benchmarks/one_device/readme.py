@@ -27,7 +27,7 @@ RATE, PERIOD = 3e-3, 16  # as in the README
 def main() -> None:
     """Runs the benchmark and prints the results."""
     parser = command.parser(__doc__)
-    parser.add_argument("--repeats", type=int, default=101)
+    parser.add_argument("--repeats", type=int, default=501)
     repeats = parser.parse_args().repeats
     print(machine())
     text = (Path(__file__).parents[2] / "README.md").read_text("utf-8")

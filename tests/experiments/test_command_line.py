@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import decentral_jax as dj
-from benchmarks.support import command
+from benchmarks.support import command, versions
 from decentral_jax import launch
 from experiments import catalog, commands, errors
 from experiments.runs import tables
@@ -164,6 +164,17 @@ def test_benchmarks_end_without_a_traceback(capsys):
         command.parser("Title.\n\nMore.").parse_args(["--version"])
     assert not stopped.value.code
     assert capsys.readouterr().out.startswith(f"decentral_jax {dj.__version__}, commit")
+
+
+def test_another_version_is_imported_beside_this_one(tmp_path):
+    with pytest.raises(errors.UsageError, match="has no package decentral_jax"):
+        versions.imported(tmp_path)
+    (tmp_path / "decentral_jax").mkdir()
+    (tmp_path / "decentral_jax/__init__.py").write_text("import decentral_jax.mixing")
+    (tmp_path / "decentral_jax/mixing.py").write_text("VERSION = 'other'")
+    present = sys.modules["decentral_jax.mixing"], list(sys.path)
+    assert versions.imported(tmp_path).mixing.VERSION == "other"
+    assert (sys.modules["decentral_jax.mixing"], sys.path) == present
 
 
 def test_lists_the_benchmarks(monkeypatch, capsys):

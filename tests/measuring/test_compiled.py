@@ -61,6 +61,23 @@ def test_simulated_schedule(cycles, exposed):
     assert times.synchronous == 1
 
 
+def test_sorting_without_an_estimate_is_counted_apart():
+    text = """%part (in: f32[5]) -> f32[5] {
+  %in = f32[5]{0} parameter(0)
+  ROOT %picked = f32[5]{0} gather(%in, %in)
+}
+ENTRY %main (x: f32[5]) -> f32[5] {
+  %x = f32[5]{0} parameter(0)
+  %sorted = f32[5]{0} sort(%x)
+  %fused = f32[5]{0} fusion(%x), calls=%part
+  %plain = f32[5]{0} negate(%x)
+  ROOT %known = f32[5]{0} fusion(%x), calls=%part, ESTIMATE
+}
+""".replace("ESTIMATE", ESTIMATE % 7)
+    times = Schedule(text, SLOW._replace(memory=1), LINE).simulate()
+    assert (times.total, times.irregular) == (3 * 40 + 7, 2 * 40)
+
+
 def test_messages_between_slices_take_the_network_of_the_hosts():
     slices = Network([(i // 2, (i % 2, 0)) for i in range(4)], [0, 0, 1, 1], (0, 0))
     times = Schedule(PROGRAM, SLOW, slices).simulate()
