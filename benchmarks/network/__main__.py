@@ -2,10 +2,10 @@
 
 `python -m benchmarks.network --data-dir FOLDER`, as root, creates eight hosts (network
 namespaces on a bridge, with links limited by `tc tbf`). One process per host trains the
-tasks of `tasks.TASKS`, with the best learning rate of each algorithm. If
-`--torch-python` names an interpreter with PyTorch, Decent-DP, and torchft, these
-programs train the same model on the same batches, with the rate of the corresponding
-algorithm in JAX.
+tasks of `tasks.TASKS`, with the best learning rate of each algorithm, and with the
+period that is fastest for the program and the bandwidth. If `--torch-python` names an
+interpreter with PyTorch, Decent-DP, and torchft, these programs train the same model on
+the same batches, with the settings of the corresponding algorithm in JAX.
 
 At the first bandwidth, each program trains to the target, which gives its number of
 steps, unless that takes longer than `--longest`. All other times are extrapolated from
@@ -15,6 +15,7 @@ All hosts share the cores of this machine, so that computation is slower than on
 hosts, equally for all rows.
 """
 
+import math
 import sys
 import tempfile
 from pathlib import Path
@@ -22,7 +23,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.network import figure, tasks
-from benchmarks.network.hosts import limited, started
+from benchmarks.network.hosts import Measured, limited, started
 from benchmarks.network.namespaces import Hosts
 from benchmarks.processes.multi_process import modules
 from benchmarks.support import command
@@ -30,8 +31,9 @@ from benchmarks.support.timing import machine
 from experiments import folders, report
 
 FEW = 8  # minimum number of timed steps; whole periods of messages are timed
+REPEATS, SECONDS = 5, 3.0  # their time is the median of so many, or of these seconds
 # Programs of other projects: the module that they need, and the algorithm in JAX whose
-# learning rate they use.
+# settings they use.
 PEERS = {
     "PyTorch DDP": ("torch", "all-reduce"),
     "DDP, fp16": ("torch", "all-reduce"),
@@ -69,7 +71,7 @@ def main() -> None:
             np.savez(f"{folder}/{name}.npz", allow_pickle=False, **arrays)
             print(
                 f"\n{name}: test loss {task.target:g}\n  program            "
-                "Mbit/s  steps  ms/step  MB/step  link  s to target"
+                "Mbit/s  period  steps  ms/step  MB/step  link  s to target"
             )
             for python, script, likes in (
                 (sys.executable, "jax_host.py", {like: like for like in task.best}),
@@ -80,56 +82,85 @@ def main() -> None:
                     continue
                 with started(hosts, python, script, *arguments) as group:
                     for program in chosen:
-                        best = task.best[likes[program]]
-                        rows += _train(group, hosts, name, program, best, options)
+                        settings = task.best[likes[program]]
+                        rows += _train(group, hosts, name, program, settings, options)
                 report.Output(options).csv("network", rows)
     figure.draw(rows, options.out / "network.png")
     print(f"\nWrote the results to {options.out}.")
 
 
-def _train(group, hosts, name, program, best, options) -> list[dict]:
-    """Trains one task by one program; prints and returns one row per bandwidth."""
-    target, (rate, steps, period) = tasks.TASKS[name].target, best
-    few = -(-FEW // period) * period
-    group.ask("training", name, program, rate, period)
+def _train(group, hosts, name, program, settings, options) -> list[dict]:
+    """Prints and returns one row per bandwidth, with the fastest setting for it."""
 
     def run(number):
         return max(group.ask("run", number))
 
-    run(2 * few)  # compile, and open the connections
-    rows = []
-    for mbit in options.mbit:
-        timed = limited(hosts, mbit, few, run)
-        seconds, mark = timed.seconds, "~"
-        if not rows and steps * seconds <= options.longest:
-            # The steps so far count too, as if they took as long as the others.
-            steps, times = np.inf, [seconds]
-            for done in range(3 * few + tasks.EVERY, tasks.MOST_STEPS + 1, tasks.EVERY):
-                times.append(limited(hosts, mbit, tasks.EVERY, run).seconds)
-                if group.ask("loss")[0] <= target:
-                    steps = done
-                    break
-            seconds, mark = float(np.median(times)), " "
-        row = {
+    def start(setting):
+        group.ask("training", name, program, setting.rate, setting.period)
+
+    def row(setting, mbit, timed, mark="~"):
+        return {
             "task": name,
             "name": program,
-            "rate": rate,
+            "rate": setting.rate,
+            "period": setting.period,
             "mbit": mbit,
-            "steps": steps,
-            "seconds_a_step": seconds,
+            "steps": setting.steps,
+            "seconds_a_step": timed.seconds,
             "megabytes_a_step": timed.sent / 1e6,
             "use": timed.use,
-            "seconds": steps * seconds,
+            "seconds": setting.steps * timed.seconds,
             "mark": mark,
         }
-        rows.append(row)
+
+    # Time some steps of each setting on each network.
+    timed = {}
+    for setting in settings:
+        start(setting)
+        few = -(-FEW // setting.period) * setting.period
+        run(2 * few)  # compile, and open the connections
+        timed[setting] = [_sampled(hosts, mbit, few, run) for mbit in options.mbit]
+
+    def fastest(i):
+        return min(timed, key=lambda setting: setting.steps * timed[setting][i].seconds)
+
+    # Train the fastest setting for the first network, which counts its steps anew.
+    chosen, rows = fastest(0), []
+    if chosen.steps * timed[chosen][0].seconds <= options.longest:
+        start(chosen)
+        every = math.lcm(tasks.EVERY, chosen.period)
+        run(every)  # these steps count as if they took as long as the others
+        steps, found = np.inf, []
+        for done in range(2 * every, tasks.MOST_STEPS + 1, every):
+            found.append(limited(hosts, options.mbit[0], every, run))
+            if group.ask("loss")[0] <= tasks.TASKS[name].target:
+                steps = done
+                break
+        counted = chosen._replace(steps=steps)
+        timed[counted] = timed.pop(chosen)
+        rows.append(row(counted, options.mbit[0], _median(found), " "))
+    for i, mbit in list(enumerate(options.mbit))[len(rows) :]:
+        rows.append(row(fastest(i), mbit, timed[fastest(i)][i]))
+    for r in rows:
         print(
-            f"  {program:<16} {mbit:8g} {steps:6} {1e3 * seconds:8.1f} "
-            f"{row['megabytes_a_step']:8.3f} {100 * timed.use:4.0f}% "
-            f"{row['seconds']:11.1f}{mark}",
+            f"  {program:<16} {r['mbit']:8g} {r['period']:7} {r['steps']:6} "
+            f"{1e3 * r['seconds_a_step']:8.1f} {r['megabytes_a_step']:8.3f} "
+            f"{100 * r['use']:4.0f}% {r['seconds']:11.1f}{r['mark']}",
             flush=True,
         )
     return rows
+
+
+def _sampled(hosts, mbit, steps, run) -> Measured:
+    """Times some steps, and again while that has taken little time."""
+    found = []
+    while len(found) < REPEATS and steps * sum(x.seconds for x in found) < SECONDS:
+        found.append(limited(hosts, mbit, steps, run))
+    return _median(found)
+
+
+def _median(found: list[Measured]) -> Measured:
+    return Measured(*map(float, np.median(found, axis=0)))
 
 
 if __name__ == "__main__":

@@ -85,7 +85,7 @@ class Training:
 
     def run(self, steps: int) -> float:
         """Runs some training steps, and returns the seconds that they take."""
-        chosen = self.batches[self.done : self.done + steps]
+        chosen = self.batches[(self.done + np.arange(steps)) % len(self.batches)]
         batches = [self.workers.shard((self.x[c], self.y[c])) for c in chosen]
         start = time.perf_counter()
         for batch in batches:

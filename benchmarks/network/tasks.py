@@ -25,7 +25,7 @@ PLANNED = [np.zeros((1000, 1000), np.float32), np.zeros(1000, np.float32)]
 
 
 class Best(NamedTuple):
-    """How an algorithm reaches the target with the fewest steps."""
+    """How an algorithm reaches the target with the fewest steps, given its period."""
 
     rate: float
     steps: int
@@ -40,7 +40,8 @@ class Task(NamedTuple):
     batch: int  # examples per worker and step
     optimizer: Callable[..., optax.GradientTransformation]  # from the rate
     rates: tuple[float, ...]  # that `benchmarks.network.tuning` tries
-    best: dict[str, Best]  # by algorithm
+    # By algorithm, for the periods that may be fastest on some network.
+    best: dict[str, list[Best]]
     target: float  # test loss
 
     def loss(self, params: Any, x: ArrayLike, y: ArrayLike) -> jax.Array:
@@ -66,12 +67,19 @@ TASKS = {
         _mnist,
         batch=8,
         optimizer=partial(optax.sgd, momentum=0.9),
-        rates=(0.02, 0.03, 0.05, 0.1),
+        rates=(0.01, 0.02, 0.03, 0.05, 0.1),
         best={
-            "all-reduce": Best(0.05, 2560),
-            "one-peer gossip": Best(0.05, 2816),
-            "DiLoCo": Best(0.03, 3072, period=16),
-            "1-bit DiLoCo": Best(0.03, 3328, period=16),
+            "all-reduce": [Best(0.05, 2560)],
+            "one-peer gossip": [Best(0.05, 2816)],
+            "DiLoCo": [
+                Best(0.03, 3072, period=16),
+                Best(0.03, 3200, period=32),
+                Best(0.03, 3456, period=64),
+                Best(0.02, 4352, period=128),
+                Best(0.02, 4608, period=256),
+                Best(0.02, 5120, period=512),
+            ],
+            "1-bit DiLoCo": [Best(0.03, 3328, period=32), Best(0.03, 4096, period=64)],
         },
         target=0.065,
     ),
@@ -82,10 +90,19 @@ TASKS = {
         optimizer=partial(optax.adamw, weight_decay=0.1),
         rates=(0.0005, 0.001, 0.002),
         best={
-            "all-reduce": Best(0.001, 2176),
-            "one-peer gossip": Best(0.002, 2688),
-            "DiLoCo": Best(0.001, 3072, period=16),
-            "1-bit DiLoCo": Best(0.001, 3456, period=16),
+            "all-reduce": [Best(0.001, 2176)],
+            "one-peer gossip": [Best(0.002, 2688)],
+            "DiLoCo": [
+                Best(0.001, 3072, period=16),
+                Best(0.001, 3584, period=32),
+                Best(0.001, 4736, period=64),
+                Best(0.001, 5504, period=128),
+            ],
+            "1-bit DiLoCo": [
+                Best(0.001, 3328, period=8),
+                Best(0.001, 3456, period=16),
+                Best(0.001, 3968, period=32),
+            ],
         },
         target=2.0,
     ),

@@ -77,7 +77,7 @@ class Training:
 
     def run(self, steps: int) -> float:
         """Runs some training steps, and returns the seconds that they take."""
-        chosen = self.batches[self.steps : self.steps + steps]
+        chosen = self.batches[(self.steps + torch.arange(steps)) % len(self.batches)]
         batches = list(zip(*(each[chosen] for each in self.data), strict=True))
         start = time.perf_counter()
         for batch in batches:

@@ -7,6 +7,8 @@ uses the other arguments: the address of this host, the number of steps per exch
 and of steps during which an exchange may continue.
 """
 
+import contextlib
+import itertools
 import os
 from collections.abc import Callable
 from datetime import timedelta
@@ -22,7 +24,9 @@ from torch.distributed.algorithms.ddp_comm_hooks import (  # pyright: ignore[rep
 
 from benchmarks.support.answers import RANK, SIZE
 
-LIGHTHOUSE = 29_783
+# Each run of torchft in a process has a lighthouse at the next port.
+PORTS = itertools.count(29_783)
+_servers = contextlib.ExitStack()  # of the last run
 
 
 def _ddp(model: nn.Module, make: Callable, *_, hook: Callable = lambda: None) -> tuple:
@@ -67,10 +71,11 @@ def _diloco(model: Any, make: Callable, address: str, period: int, delay: int) -
     )
     from torchft.local_sgd import DiLoCo  # pyright: ignore[reportMissingImports]
 
+    _servers.close()
+    distributed.barrier()
+    port = next(PORTS)
     if RANK == 0:
-        model.lighthouse = LighthouseServer(
-            bind=f"0.0.0.0:{LIGHTHOUSE}", min_replicas=SIZE
-        )
+        model.lighthouse = LighthouseServer(bind=f"0.0.0.0:{port}", min_replicas=SIZE)
     # Each replica has a store of its own.
     model.store = distributed.TCPStore(
         "0.0.0.0", 0, is_master=True, wait_for_workers=False
@@ -87,10 +92,11 @@ def _diloco(model: Any, make: Callable, address: str, period: int, delay: int) -
         world_size=1,
         store_addr=address,
         store_port=model.store.port,
-        lighthouse_addr=f"http://{os.environ['MASTER_ADDR']}:{LIGHTHOUSE}",
+        lighthouse_addr=f"http://{os.environ['MASTER_ADDR']}:{port}",
         replica_id=f"replica_{RANK}",
         hostname=address,
     )
+    _servers.callback(manager.shutdown)
     optimizer = make(model.parameters())
     model.diloco = DiLoCo(
         manager,

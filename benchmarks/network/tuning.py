@@ -2,7 +2,7 @@
 
 `python -m benchmarks.network.tuning --data-dir FOLDER` trains the tasks of
 `benchmarks.network` with all workers on one device, because these numbers do not depend
-on the network. `tasks.TASKS` has the best rate of each algorithm.
+on the network. `tasks.TASKS` has the best rate of each algorithm and period.
 """
 
 import logging
@@ -16,14 +16,14 @@ from benchmarks.support import command
 
 
 def main() -> None:
-    """Runs the benchmark and prints one row per algorithm and rate."""
+    """Runs the benchmark and prints one row per algorithm, period, and rate."""
     parser = command.parser(__doc__)
     parser.add_argument("--workers", type=int, default=8)
     parser.add_argument("--data-dir", required=True, help="MNIST and Shakespeare")
     parser.add_argument("--tasks", nargs="+", default=[*tasks.TASKS])
     parser.add_argument("--only", nargs="+", help="algorithms; default: all")
     parser.add_argument("--rates", type=float, nargs="+", help="default: those tried")
-    parser.add_argument("--period", type=int, help="of DiLoCo; default: the best one")
+    parser.add_argument("--period", type=int, nargs="+", help="default: those tried")
     options = parser.parse_args()
     # This program compiles many steps on purpose, which the library advises against.
     logging.getLogger("decentral_jax").setLevel(logging.ERROR)
@@ -33,12 +33,13 @@ def main() -> None:
         arrays = tasks.arrays(task, options.data_dir, options.workers)
         print(f"\n{name}: steps to a test loss of {task.target:g}")
         for each in options.only or task.best:
-            period = options.period or task.best[each].period
-            make = algorithms(options.workers, period)[each]
-            for rate in options.rates or task.rates:
-                training = Training(workers, task, arrays, make, rate)
-                steps = training.until(task.target)
-                print(f"  {each:<20} rate {rate:<6g} {steps or 'never'}", flush=True)
+            for period in options.period or [best.period for best in task.best[each]]:
+                make = algorithms(options.workers, period)[each]
+                for rate in options.rates or task.rates:
+                    training = Training(workers, task, arrays, make, rate)
+                    steps = training.until(task.target) or "never"
+                    setting = f"period {period:<4} rate {rate:<6g}"
+                    print(f"  {each:<20} {setting} {steps}", flush=True)
 
 
 if __name__ == "__main__":

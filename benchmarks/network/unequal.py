@@ -64,7 +64,7 @@ def main() -> None:
     print("seed   loss: DiLoCo   peers   ratio   seconds: lock-step   peers   ratio")
     task, size = tasks.TASKS["language"], len(SPEEDS)
     workers = dj.Workers(size, devices=jax.devices()[:1])
-    rate, _, period = task.best["DiLoCo"]
+    rate, _, period = task.best["DiLoCo"][0]
     make = algorithms(size, period)["DiLoCo"]
     arguments = rate, options.wait, options.local * options.wait
     lock_step = options.steps * options.wait * SPEEDS.max()

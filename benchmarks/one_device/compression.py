@@ -88,12 +88,13 @@ def _with_feedback(library: ModuleType) -> Steps:
 def _compressed(compressor: dj.compression.Compressor) -> optax.GradientTransformation:
     """Returns a transformation that averages compressed updates, and keeps no error."""
 
-    def update(updates, count, params=None):
+    def update(updates, state, params=None):
         leaves, structure = jax.tree.flatten(updates)
         axis = WorkerAxis.bind("workers")
-        _, mean, _ = compressor.average(axis.step_key(0, count), leaves, (), axis)
-        return structure.unflatten(mean), count + 1
+        _, mean, _ = compressor.average(axis.step_key(0, state), leaves, (), axis)
+        return structure.unflatten(mean), state + 1
 
+    # The state is the number of steps.
     return optax.GradientTransformation(lambda params: jnp.zeros([], jnp.int32), update)
 
 

@@ -116,17 +116,43 @@ def test_steps_to_a_target(monkeypatch, target, steps):
         assert training.until(target) == steps
 
 
+def headline_rows(monkeypatch, settings, losses=(), longest=0.0):
+    """Rows of a program whose steps take 1 s, and whose exchanges send 1,000 Mbit."""
+    losses, periods = iter(losses), []
+
+    def ask(what, *arguments):
+        if what == "training":
+            periods.append(arguments[-1])
+        return [next(losses) if what == "loss" else 0]
+
+    def limited(_, mbit, steps, run):
+        assert steps % periods[-1] == 0
+        return hosts.Measured(1 + 1000 / mbit / periods[-1], 0, 0, 0)
+
+    monkeypatch.setattr(headline, "limited", limited)
+    options = SimpleNamespace(mbit=[100, 10, 1000], longest=longest)
+    group = SimpleNamespace(ask=ask)
+    return headline._train(group, None, "image", "DDP", settings, options)
+
+
 @pytest.mark.quick
-@pytest.mark.parametrize(("loss", "steps"), [(0, 280), (9, np.inf), (np.nan, np.inf)])
+@pytest.mark.parametrize(("loss", "steps"), [(0, 384), (9, np.inf), (np.nan, np.inf)])
 def test_only_a_run_that_reaches_the_target_has_a_time(monkeypatch, loss, steps):
-    losses = iter([9] + [loss] * 100)
-    group = SimpleNamespace(
-        ask=lambda what, *_: [next(losses) if what == "loss" else 0]
-    )
-    monkeypatch.setattr(headline, "limited", lambda *_: hosts.Measured(2, 0, 0, 0))
-    options = SimpleNamespace(mbit=[100, 10], longest=np.inf)
-    rows = headline._train(group, None, "image", "DDP", tasks.Best(0.1, 1), options)
-    assert [row["seconds"] for row in rows] == [2 * steps] * 2
+    rows = headline_rows(monkeypatch, [tasks.Best(0.1, 1)], [9] + [loss] * 100, np.inf)
+    assert [row["seconds"] for row in rows] == [11 * steps, 101 * steps, 2 * steps]
+    assert [row["mark"] for row in rows] == [" ", "~", "~"]
+
+
+def test_training_is_timed_and_evaluated_in_whole_periods(monkeypatch):
+    rows = headline_rows(monkeypatch, [tasks.Best(0.1, 1, 256)], [9, 0], np.inf)
+    assert [row["steps"] for row in rows] == [768] * 3
+
+
+def test_each_bandwidth_has_its_fastest_period(monkeypatch):
+    settings = [tasks.Best(0.1, *each) for each in ((100, 4), (130, 32), (200, 128))]
+    rows = headline_rows(monkeypatch, settings)
+    assert [row["period"] for row in rows] == [32, 128, 4]
+    assert [row["seconds"] for row in rows] == [170.625, 356.25, 125]
 
 
 def test_waiting_for_hosts_ends():
