@@ -16,13 +16,15 @@ PORT = 29_777
 
 
 @contextlib.contextmanager
-def started(hosts: Hosts, python: str, script: str, *arguments: str) -> Iterator[Group]:
+def started(
+    hosts: Hosts, python: str, script: str, *arguments: str, port: int = PORT
+) -> Iterator[Group]:
     """Runs one process per host within a `with` block."""
 
     def command(rank):
         return hosts.inside(rank, python, str(HERE / script), *arguments)
 
-    address = hosts.address(0), PORT
+    address = hosts.address(0), port
     hosts.limit(None)
     # Decent-DP and torchft log what they do.
     variables = {**ENVIRONMENT, "LOGURU_LEVEL": "WARNING", "RUST_LOG": "error"}

@@ -1,5 +1,6 @@
 """JAX process of one host of the network benchmark: trains or exchanges messages."""
 
+import logging
 import sys
 import time
 
@@ -14,6 +15,8 @@ join()
 import decentral_jax as dj
 from benchmarks.network import algorithms, messages, tasks
 
+# This program compiles many steps on purpose, which the library advises against.
+logging.getLogger("decentral_jax").setLevel(logging.ERROR)
 WORKERS = dj.Workers(SIZE)
 
 

@@ -40,7 +40,8 @@ class Task(NamedTuple):
     batch: int  # examples per worker and step
     optimizer: Callable[..., optax.GradientTransformation]  # from the rate
     rates: tuple[float, ...]  # that `benchmarks.network.tuning` tries
-    # By algorithm, for the periods that may be fastest on some network.
+    # By algorithm, for the periods that may be fastest on some network. The first one
+    # serves benchmarks that run only one.
     best: dict[str, list[Best]]
     target: float  # test loss
 
@@ -99,8 +100,8 @@ TASKS = {
                 Best(0.001, 5504, period=128),
             ],
             "1-bit DiLoCo": [
-                Best(0.001, 3328, period=8),
                 Best(0.001, 3456, period=16),
+                Best(0.001, 3328, period=8),
                 Best(0.001, 3968, period=32),
             ],
         },
