@@ -342,7 +342,8 @@ class Workers:
 
           What `fn` changes in place in nnx objects stays changed, as with `nnx.jit`, if
           it updates an optimizer and does not return it. Other functions change their
-          own copy, except for metrics.
+          own copy, except for metrics. A call takes least time if each of these objects
+          is an argument of its own, not part of a tuple.
 
         Raises:
           ValueError: The returned function raises it if a branch with a collective, or
