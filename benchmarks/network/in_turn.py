@@ -63,8 +63,8 @@ def main() -> None:
                         (seconds(ours, own), seconds(theirs, other))
                         for _ in range(options.repeats)
                     ]
-                    times = dict(zip((OURS, THEIRS), np.transpose(pairs), strict=True))
-                    found = ratio(times, THEIRS, OURS)
+                    first, second = np.transpose(pairs)
+                    found = ratio({OURS: first, THEIRS: second}, THEIRS, OURS)
                     print(f"{name}, period {other.period}: {found}", flush=True)
 
 
