@@ -15,7 +15,6 @@ All hosts share the cores of this machine, so that computation is slower than on
 hosts, equally for all rows.
 """
 
-import math
 import sys
 import tempfile
 from pathlib import Path
@@ -128,7 +127,7 @@ def _train(group, hosts, name, program, settings, options) -> list[dict]:
     chosen, rows = fastest(0), []
     if chosen.steps * timed[chosen][0].seconds <= options.longest:
         start(chosen)
-        every = math.lcm(tasks.EVERY, chosen.period)
+        every = chosen.every
         run(every)  # these steps count as if they took as long as the others
         steps, found = np.inf, []
         for done in range(2 * every, tasks.MOST_STEPS + 1, every):

@@ -7,7 +7,6 @@ it prints how many times as long torchft needs for the steps that `tasks.TASKS` 
 1-bit DiLoCo with the first of its settings.
 """
 
-import math
 import sys
 import tempfile
 
@@ -38,9 +37,8 @@ def main() -> None:
 
         def seconds(group: Group, setting: tasks.Best) -> float:
             """Returns the time to the target at the present speed."""
-            steps = math.lcm(tasks.EVERY, setting.period)
             timed = limited(
-                hosts, options.mbit, steps, lambda n: max(group.ask("run", n))
+                hosts, options.mbit, setting.every, lambda n: max(group.ask("run", n))
             )
             return setting.steps * timed.seconds
 

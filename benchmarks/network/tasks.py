@@ -3,6 +3,7 @@
 The JAX hosts, the PyTorch hosts, and the tuning on one device read the same arrays.
 """
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
@@ -30,6 +31,11 @@ class Best(NamedTuple):
     rate: float
     steps: int
     period: int = 1  # steps per exchange
+
+    @property
+    def every(self) -> int:
+        """Steps between evaluations on a network, which are whole periods."""
+        return math.lcm(EVERY, self.period)
 
 
 class Task(NamedTuple):
