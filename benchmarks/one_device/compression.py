@@ -21,6 +21,7 @@ from benchmarks.support import command, versions
 from benchmarks.support.timing import in_turn, machine
 from decentral_jax._core.wording import counted
 from decentral_jax._exchange.axis import WorkerAxis
+from experiments.text_table import Table
 
 SGD = optax.sgd(0.01, momentum=0.9)
 Steps = dict[str, optax.GradientTransformation]
@@ -64,9 +65,8 @@ def variants(before: Path | None) -> dict[str, Steps]:
 def table(rows: dict[str, Steps], cells: dict[str, str]) -> str:
     """Formats a table of `variants`; the key of a cell is its row plus its column."""
     columns = list(rows["with feedback"])
-    lines = [["added units", *columns], ["---"] * (len(columns) + 1)]
-    lines += [[row, *(cells.get(row + name, "") for name in columns)] for row in rows]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    lines = [[row, *(cells.get(row + name, "") for name in columns)] for row in rows]
+    return Table("added to momentum", ["units", *columns], lines).markdown()
 
 
 def _compressors(library: ModuleType) -> dict[str, dj.compression.Compressor]:
