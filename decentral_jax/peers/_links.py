@@ -127,6 +127,11 @@ class Links:
         """Returns the identity of a neighbor's connection to this peer."""
         return (f"{peer}/{self._index}" if self._outward else str(peer)).encode()
 
+    def _lacks(self, peer: int, step: int) -> bool:
+        """Returns whether a neighbor is there, and has no model from a step on."""
+        arrived = self._arrived.get(self._identity(peer), NONE)
+        return self._links[peer].connected and arrived < step
+
     @property
     def returned(self) -> bool:
         """Whether this peer has been alone, and has a neighbor again."""
@@ -178,6 +183,8 @@ class Links:
         """
         with self._changed:
             self.offers.add(snapshot)
+            owed = self.offers.owed.items()
+            self.offers.owed = {j: x for j, x in owed if self._lacks(j, x.step)}
             self._has_trained |= self.offers.trains
             best = snapshot.step if best is None else best
             for peer, step in ask.items():
@@ -215,11 +222,7 @@ class Links:
         """
 
         def served():
-            return all(
-                self._arrived.get(self._identity(peer), NONE) >= step
-                for peer, step in owed.items()
-                if self._links[peer].connected
-            )
+            return not any(self._lacks(*each) for each in owed.items())
 
         with self._changed:
             if self._closed:

@@ -2,7 +2,7 @@
 
 import random
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -35,6 +35,9 @@ class Offers:
         self.trains = False  # whether the last model is that of a step
         # A neighbor may ask for the last model while this peer offers the next one.
         self._snapshots: deque[Snapshot] = deque(maxlen=2)
+        # Models that neighbors still need, by their numbers: this peer has averaged
+        # with theirs, and may take many steps with others before their requests arrive.
+        self.owed: Mapping[int, Snapshot] = {}
         # The last changes, by step. The first one is that of a model to start from.
         self._changes: dict[int, list[np.ndarray]] = {}
 
@@ -59,7 +62,8 @@ class Offers:
         held = request.held
         knows = request.process == self.process and held in self._changes
         least = max(request.least, held) if knows else request.least
-        found = [each for each in self._snapshots if each.step >= least]
+        owed = (each for each in self.owed.values() if each.step == request.best)
+        found = [each for each in (*self._snapshots, *owed) if each.step >= least]
         if not found:
             return None
         chosen = min(found, key=lambda each: abs(each.step - request.best))

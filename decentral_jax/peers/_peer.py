@@ -377,6 +377,10 @@ class Peer:
             both = {j for j in heard if (answers[j].partner, steps[j]) == wanted}
             self._owed |= dict.fromkeys(heard.keys() - both, NONE)
             heard = {j: steps[j] for j in both}
+        if self._schedule.staleness == 0:
+            # A new mapping, because the thread of the links reads the old one.
+            offers = self._links.offers
+            offers.owed = {**offers.owed, **dict.fromkeys(heard, offered)}
         self._remember(step, heard)
         used = {j: w if j in heard else 0.0 for j, w in weights.items()}
         used = self._models.weighted(used, offered.weight)

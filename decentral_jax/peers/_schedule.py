@@ -158,9 +158,15 @@ class Pairs:
         return step, step
 
     def is_behind(self, peer: int, step: int, neighbor: int, other: int) -> bool:
-        """Returns whether a neighbor has passed a step in which it needed a peer."""
+        """Returns whether a neighbor has passed a step in which it needed a peer.
+
+        If it knew of other peers, it had other partners, so a short lead says nothing.
+        A long one does: waiting spreads from partner to partner within a few steps.
+        """
         present = self._present()
-        return neighbor in present and any(
+        if neighbor not in present or other - step < min(2 * len(present) - 2, 12):
+            return False
+        return any(
             pairs(present, each).get(peer) == neighbor
             for each in range(step + 1, other)
         )

@@ -11,7 +11,7 @@ import pytest
 
 import decentral_jax as dj
 from decentral_jax import launch
-from decentral_jax.peers import _links, _presence, _sockets
+from decentral_jax.peers import _links, _presence, _schedule, _sockets
 from decentral_jax.peers.__main__ import Observer
 from decentral_jax.peers._schedule import pairs
 
@@ -75,6 +75,61 @@ def test_pairs_keep_the_mean(agree):
     np.testing.assert_allclose(np.mean(found, 0), 2, rtol=1e-5)
     np.testing.assert_allclose(found, 2, atol=0.1)
     assert min(times) > 30
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("joins", [True, False])
+def test_a_late_request_gets_the_model_of_its_step(monkeypatch, joins):
+    """Its partner has averaged with this peer, and has gone on with another one."""
+    edges = [(0, 1), (1, 2), (1, 2), (1, 2), (0, 1), (0, 2)]
+    matrices = np.tile(np.eye(3), (len(edges), 1, 1))
+    for matrix, edge in zip(matrices, edges, strict=True):
+        matrix[np.ix_(edge, edge)] = 0.5
+    topology = dj.topology.schedule(list(map(dj.topology.Topology, matrices)))
+    addresses, numbers = launch._free_addresses(3), {}
+    begin, gone_on = threading.Barrier(3), threading.Event()
+
+    def partners(_, step):
+        a, b = (numbers[i] for i in edges[step])
+        return {a: b, b: a}
+
+    monkeypatch.setattr(_schedule, "pairs", partners)
+
+    def run(i):
+        fixed = {"topology": topology, "index": i, "addresses": addresses}
+        with joined(addresses[0]) if joins else joined(None, **fixed) as peer:
+            numbers[i], links, limit = peer.index, peer._links, time.monotonic() + 30
+            while len(links.present) < 2 and time.monotonic() < limit:
+                time.sleep(0.01)
+            if i == 0:
+                ask = links._ask
+                links._ask = lambda *link: not gone_on.is_set() or ask(*link)
+            begin.wait(30)
+            x, kept = np.full(2, 4.0**i), []
+            for step in range(len(edges)):
+                pending = peer.start(x)
+                if (i, step) == (1, 3):
+                    gone_on.set()
+                kept.append({each.step for each in links.offers.owed.values()})
+                x = pending.mixed()
+            return x[0], kept
+
+    with ThreadPoolExecutor(3) as threads:
+        found, kept = zip(*threads.map(run, range(3)), strict=True)
+    expected = np.linalg.multi_dot(matrices[::-1]) @ [1, 4, 16]
+    np.testing.assert_allclose(found, expected, rtol=1e-6)
+    # It keeps the model until it has arrived.
+    assert [0 in each for each in kept[1][3::2]] == [True, False]
+
+
+@pytest.mark.parametrize(("number", "lead"), [(2, 2), (3, 4), (5, 8), (9, 12)])
+def test_a_short_lead_does_not_mean_that_a_peer_is_behind(number, lead):
+    """The neighbor may have had other partners, because it knew of other peers."""
+    peers = range(number)
+    step = next(s for s in range(1000) if pairs(peers, s + 1).get(0) == 1)
+    schedule = _schedule.Pairs(lambda: peers)
+    behind = [schedule.is_behind(0, step, 1, step + each) for each in range(20)]
+    assert behind == [each >= lead for each in range(20)]
 
 
 def test_peers_come_and_go():
