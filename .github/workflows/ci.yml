@@ -75,6 +75,18 @@ jobs:
       - run: pip install -e ".[test,tpu]"
       - run: python -m pytest tests/measuring/test_compiled.py
 
+  # Flax holds JAX back in the other jobs. Who does not use Flax gets the newest one.
+  without_flax:
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: pip install -e . chex pytest pytest-xdist
+      - run: python -m pytest tests/contracts/test_trajectories.py
+
   docs:
     runs-on: ubuntu-latest
     timeout-minutes: 30

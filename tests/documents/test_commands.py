@@ -140,6 +140,7 @@ def installs(command):
         assert not word.startswith("-")
         needed = Requirement(f"decentral_jax{word[1:]}" if word[0] == "." else word)
         assert needed.extras <= extras.keys()
+        assert needed.name != "flax", "the extra also chooses a JAX that Flax can use"
         assert needed.name in known or f"pip install {needed.name}" in text
 
 
@@ -266,6 +267,7 @@ make all  # twice
         "pytest tests/no_such.py",
         "pip install -e '.[expriments]'",
         "pip install sckit-learn",
+        "pip install . flax",
         "python -m sphinx -b latex docs docs/_build/html",
         "export XLA_FLAGS=--xla_force_host_platform_device_count=9",
         "sbatch slurm.sh 3",
