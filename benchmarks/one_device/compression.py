@@ -70,10 +70,13 @@ def table(rows: dict[str, Steps], cells: dict[str, str]) -> str:
 
 
 def _compressors(library: ModuleType) -> dict[str, dj.compression.Compressor]:
+    # Other versions may lack this argument.
+    nearest = {"4 bits, nearest": dj.compression.quantize(4, stochastic=False)}
     return {
         "random block": library.compression.random_block(64),
         "signs": library.compression.sign(),
         "4 bits": library.compression.quantize(4),
+        **(nearest if library is dj else {}),
         "top-one": library.compression.top_one(64),
         "top-k": library.compression.top_k(64),
     }

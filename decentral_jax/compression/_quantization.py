@@ -56,6 +56,7 @@ class Quantize(Codec):
     """See `quantize`."""
 
     bits: int
+    stochastic: bool = True
     _is_elementwise = True
 
     def compress(self, key: jax.Array, x: jax.Array) -> tuple[jax.Array, jax.Array]:
@@ -63,22 +64,25 @@ class Quantize(Codec):
         scale = jnp.max(_folded(jnp.maximum, x), initial=0).astype(x.dtype)
         top = 2**self.bits - 1
         # Map [-scale, scale] to [0, top], and round up with a probability equal to the
-        # fractional part, so that the level is unbiased.
+        # fractional part, so that the level is unbiased; or to the nearest one.
         safe = wide(jnp.where(scale > 0, scale, 1))
 
         def rounded(x, noise):
             level = (wide(x) / safe + 1) * (top / 2)
-            level += noise.astype(level.dtype)
+            level += jnp.asarray(noise, level.dtype)
             return jnp.clip(level, 0, top).astype(jnp.uint8)
+
+        def noise(shape, first=0):
+            return _uniform(key, shape, first) if self.stochastic else 0.5
 
         # Up to 4 bits, the pass that draws the random numbers also packs the levels: it
         # works on eight entries at once. XLA on TPU, and more bits, would draw again.
         if self.bits > 4 or on_tpu() or not _is_counted(key):
-            level = rounded(x, _uniform(key, x.shape))
+            level = rounded(x, noise(x.shape))
             levels = eighths(lax.optimization_barrier(level))
         else:
             levels = [
-                rounded(part, _uniform(key, part.shape, k * part.size))
+                rounded(part, noise(part.shape, k * part.size))
                 for k, part in enumerate(eighths(x, padding=-math.inf))
             ]
         return pack(levels, self.bits), scale
@@ -165,12 +169,16 @@ def sign() -> Sign:
     return Sign()
 
 
-def quantize(bits: int) -> Quantize:
-    r"""Constructs a quantizer, which rounds stochastically to :math:`2^b` levels.
+def quantize(bits: int, *, stochastic: bool = True) -> Quantize:
+    r"""Constructs a quantizer, which rounds to :math:`2^b` levels.
 
     The levels of a leaf :math:`x` are evenly spaced between :math:`-\|x\|_\infty` and
-    :math:`\|x\|_\infty`. The rounding is unbiased. A payload holds the packed levels,
-    with :math:`b` from 2 to 8 bits per entry, and one scale per leaf.
+    :math:`\|x\|_\infty`. A payload holds the packed levels, with :math:`b` from 2 to 8
+    bits per entry, and one scale per leaf.
+
+    If `stochastic`, the rounding is unbiased. Otherwise, each entry goes to the nearest
+    level, which needs no random numbers and halves the mean squared error. Choose that
+    with error feedback or `dj.compressed_gossip`, which make up for the bias.
 
     References:
       Alistarh et al., "QSGD: Communication-Efficient SGD via Gradient Quantization and
@@ -191,7 +199,7 @@ def quantize(bits: int) -> Quantize:
         raise ValueError("bits must be at least 2, got 1: pass sign().")
     if bits > 8:
         raise ValueError(f"bits must be at most 8, got {bits}: pass cast('float16').")
-    return Quantize(bits)
+    return Quantize(bits, stochastic)
 
 
 def cast(dtype: jax.typing.DTypeLike) -> Cast:

@@ -347,6 +347,21 @@ def test_quantize():
     assert not np.any(zeros)
 
 
+@pytest.mark.quick
+@pytest.mark.parametrize("bits", [2, 8])
+def test_quantize_to_the_nearest_level(bits):
+    x = np.random.default_rng(0).uniform(-2, 2, 4001).astype(np.float32)
+    nearest, stochastic = (
+        np.asarray(jax.jit(lambda x, c=c: c.decompress(KEY, c.compress(KEY, x), x))(x))
+        for c in (C.quantize(bits, stochastic=False), C.quantize(bits))
+    )
+    levels = np.abs(x).max() * np.linspace(-1, 1, 2**bits)
+    closest = np.abs(x[:, None] - levels).min(1)
+    np.testing.assert_allclose(np.abs(nearest - x), closest, atol=1e-5)
+    errors = [np.mean((each - x) ** 2) for each in (nearest, stochastic)]
+    assert errors[0] == pytest.approx(errors[1] / 2, rel=0.1)
+
+
 @pytest.mark.parametrize("impl", ["threefry2x32", "rbg"])
 @pytest.mark.parametrize("partitionable", [False, True])
 def test_quantization_draws_the_numbers_of_jax(impl, partitionable):

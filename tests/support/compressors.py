@@ -24,6 +24,7 @@ PAYLOADS = {
     C.arc_top_k(4, rank=2): (4 * ((2 * 12 + 3 * 9) + (2 * 15 + 4 * 4) + 7), 0),
     C.sign(): (0, (14 + 8 + 1) + 3 * 4),
     C.quantize(4): (0, 4 * (14 + 8 + 1) + 3 * 4),
+    C.quantize(3, stochastic=False): (0, 3 * (14 + 8 + 1) + 3 * 4),
     C.top_k(10): (0, 8 * (11 + 6 + 1)),
     C.top_k(k=3): (0, 8 * 3 * 3),
     C.top_k(10, whole_model=True): (0, 8 * 18),

@@ -86,8 +86,8 @@ KINDS = {
     library.Sign: (_no_draw, lambda compressor, v, _: compression.sign(v)),
     library.Quantize: (
         _uniform,
-        lambda compressor, v, uniform: compression.quantize(
-            v, compressor.bits, uniform
+        lambda c, v, uniform: compression.quantize(
+            v, c.bits, uniform if c.stochastic else 0.5
         ),
     ),
     library.Identity: (_no_draw, lambda compressor, v, _: v),
