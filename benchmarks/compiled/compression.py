@@ -16,7 +16,6 @@ import os
 
 os.environ["JAX_PLATFORMS"] = "cpu"
 
-import logging
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -50,8 +49,7 @@ def main() -> None:
     def times_of(tx: optax.GradientTransformation) -> Times:
         return times(partial(step, tx), (params, initial_state(tx, params, workers)))
 
-    # This program compiles many steps on purpose, which the library advises against.
-    logging.getLogger("decentral_jax").setLevel(logging.ERROR)
+    command.allow_many_compilations()
     unit, alone = times(passes, [params] * 3).total, times_of(SGD).total
     print(f"jax {jax.__version__}")
     print(f"unit {1e3 * unit:.2f} ms, momentum {1e3 * alone:.2f} ms\n", flush=True)

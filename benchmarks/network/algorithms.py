@@ -16,12 +16,15 @@ EXAMPLES = "x", "y", "x_test", "y_test", "batches"
 OUTER = optax.sgd(0.7, momentum=0.6, nesterov=True)  # of DiLoCo
 
 
-def algorithms(n: int, period: int) -> dict[str, Callable]:
+def algorithms(
+    n: int, period: int, outer: optax.GradientTransformation = OUTER
+) -> dict[str, Callable]:
     """Returns a dictionary from names to functions of the local optimizer.
 
     Args:
       n: Number of workers.
       period: Number of steps between exchanges of DiLoCo.
+      outer: Its outer optimizer.
     """
     one_peer = dj.topology.one_peer_exponential(n)
     one_bit = dj.error_feedback(
@@ -30,9 +33,9 @@ def algorithms(n: int, period: int) -> dict[str, Callable]:
     return {
         "all-reduce": dj.all_reduce_sgd,
         "one-peer gossip": lambda tx: dj.d_psgd(tx, one_peer),
-        "DiLoCo": lambda tx: dj.diloco(tx, period=period, outer=OUTER),
+        "DiLoCo": lambda tx: dj.diloco(tx, period=period, outer=outer),
         "1-bit DiLoCo": lambda tx: dj.diloco(
-            tx, period=period, outer=OUTER, exchange=one_bit
+            tx, period=period, outer=outer, exchange=one_bit
         ),
     }
 

@@ -1,6 +1,5 @@
 """JAX process of one host of the network benchmark: trains or exchanges messages."""
 
-import logging
 import sys
 import time
 
@@ -14,9 +13,9 @@ join()
 
 import decentral_jax as dj
 from benchmarks.network import algorithms, messages, tasks
+from benchmarks.support import command
 
-# This program compiles many steps on purpose, which the library advises against.
-logging.getLogger("decentral_jax").setLevel(logging.ERROR)
+command.allow_many_compilations()
 WORKERS = dj.Workers(SIZE)
 
 

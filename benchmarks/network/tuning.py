@@ -5,13 +5,12 @@
 on the network. `tasks.TASKS` has the best rate of each algorithm and period.
 """
 
-import logging
-
 import jax
+import optax
 
 import decentral_jax as dj
 from benchmarks.network import tasks
-from benchmarks.network.algorithms import Training, algorithms
+from benchmarks.network.algorithms import OUTER, Training, algorithms
 from benchmarks.support import command
 
 
@@ -24,9 +23,10 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", help="algorithms; default: all")
     parser.add_argument("--rates", type=float, nargs="+", help="default: those tried")
     parser.add_argument("--period", type=int, nargs="+", help="default: those tried")
+    parser.add_argument("--outer", type=float, nargs=2, help="DiLoCo's rate, momentum")
     options = parser.parse_args()
-    # This program compiles many steps on purpose, which the library advises against.
-    logging.getLogger("decentral_jax").setLevel(logging.ERROR)
+    outer = optax.sgd(*options.outer, nesterov=True) if options.outer else OUTER
+    command.allow_many_compilations()
     workers = dj.Workers(options.workers, devices=jax.devices()[:1])
     for name in options.tasks:
         task = tasks.TASKS[name]
@@ -34,7 +34,7 @@ def main() -> None:
         print(f"\n{name}: steps to a test loss of {task.target:g}")
         for each in options.only or task.best:
             for period in options.period or [best.period for best in task.best[each]]:
-                make = algorithms(options.workers, period)[each]
+                make = algorithms(options.workers, period, outer)[each]
                 for rate in options.rates or task.rates:
                     training = Training(workers, task, arrays, make, rate)
                     steps = training.until(task.target) or "never"

@@ -6,7 +6,6 @@ prints the messages per exchange of the same model on eight devices.
 """
 
 import gc
-import logging
 import time
 
 import jax
@@ -79,8 +78,7 @@ def main() -> None:
     parser.add_argument("--leaves", type=int, nargs="+", default=[300, 1000])
     parser.add_argument("--only", nargs="+", help="algorithms; default: all")
     options = parser.parse_args()
-    # This program compiles many steps on purpose, which the library advises against.
-    logging.getLogger("decentral_jax").setLevel(logging.ERROR)
+    command.allow_many_compilations()
     print(machine())
     shapes = {name: {"workers": 8} for name in VARIANTS}
     shapes |= dict.fromkeys(HUB_VARIANTS, HUBS)

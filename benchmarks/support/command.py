@@ -1,6 +1,7 @@
 """Command lines of the benchmarks: what all of them have in common."""
 
 import argparse
+import logging
 import sys
 from collections.abc import Callable
 
@@ -13,6 +14,11 @@ def parser(doc: str | None) -> argparse.ArgumentParser:
     result = argparse.ArgumentParser(description=(doc or "").partition("\n")[0])
     result.add_argument("--version", action="version", version=versions())
     return result
+
+
+def allow_many_compilations() -> None:
+    """Silences the library, which advises against what a comparison does on purpose."""
+    logging.getLogger("decentral_jax").setLevel(logging.ERROR)
 
 
 def run(main: Callable[[], None]) -> None:
