@@ -107,6 +107,9 @@ def test_a_late_request_gets_the_model_of_its_step(monkeypatch, joins):
             begin.wait(30)
             x, kept = np.full(2, 4.0**i), []
             for step in range(len(edges)):
+                while (i, step) == (2, 5) and links._lacks(numbers[1], 3):
+                    assert time.monotonic() < limit
+                    time.sleep(0.01)
                 pending = peer.start(x)
                 if (i, step) == (1, 3):
                     gone_on.set()
@@ -120,6 +123,7 @@ def test_a_late_request_gets_the_model_of_its_step(monkeypatch, joins):
     np.testing.assert_allclose(found, expected, rtol=1e-6)
     # It keeps the model until it has arrived.
     assert [0 in each for each in kept[1][3::2]] == [True, False]
+    assert not kept[2][5]  # also if it does not meet this partner again
 
 
 @pytest.mark.parametrize(("number", "lead"), [(2, 2), (3, 4), (5, 8), (9, 12)])
