@@ -1,6 +1,5 @@
 """What is installed: the source archive, the wheel, and an editable install."""
 
-import ast
 import re
 import shutil
 import subprocess
@@ -8,11 +7,9 @@ import sys
 import tarfile
 import tomllib
 import zipfile
-from importlib.metadata import packages_distributions
 from pathlib import Path
 
 import pytest
-from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[2]
 
@@ -108,26 +105,6 @@ def test_editable_install_beside_the_checkout(built, tmp_path):
     command = [sys.executable, "-E", "-S", "-c", FIND, str(tmp_path)]
     found = subprocess.check_output(command, cwd=source.parent, text=True).strip()
     assert Path(found) == source / "decentral_jax/__init__.py"
-
-
-def test_what_the_library_imports_is_required():
-    """By the project or by an extra for users: JAX may stop to bring it along."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    extras = project["optional-dependencies"]
-    for_users = [extras[name] for name in extras.keys() - {"docs", "lint", "test"}]
-    required = {Requirement(x).name for x in sum(for_users, project["dependencies"])}
-    modules = set()
-    for file in (ROOT / "decentral_jax").rglob("*.py"):
-        for node in ast.walk(ast.parse(file.read_text("utf-8"))):
-            if isinstance(node, ast.Import):
-                modules |= {alias.name for alias in node.names}
-            elif isinstance(node, ast.ImportFrom):
-                modules.add(node.module)
-    packages = {name.partition(".")[0] for name in modules}
-    packages -= {"decentral_jax", *sys.stdlib_module_names}
-    providers = packages_distributions()
-    assert "optax" in packages
-    assert not {x for x in packages if required.isdisjoint(providers.get(x, [x]))}
 
 
 def test_versions_agree():

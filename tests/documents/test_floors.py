@@ -2,11 +2,17 @@
 
 A room is a module or a folder directly in `decentral_jax`. Rooms on the same floor do
 not import each other. A new room belongs on the first floor above all that it imports.
+What comes from other packages must be among the requirements.
 """
 
 import ast
 import graphlib
+import sys
+import tomllib
+from importlib.metadata import packages_distributions
 from pathlib import Path
+
+from packaging.requirements import Requirement
 
 PACKAGE = Path(__file__).parents[2] / "decentral_jax"
 FLOORS = [
@@ -49,7 +55,7 @@ def imported(module):
             for alias in node.names:
                 inner = f"{node.module}.{alias.name}"
                 found.add(inner if inner in MODULES else node.module)
-    return found & set(MODULES)
+    return found
 
 
 def test_every_room_has_a_floor():
@@ -60,7 +66,7 @@ def test_imports_go_down():
     wrong = [
         f"{module} imports {other}"
         for module in MODULES
-        for other in imported(module)
+        for other in imported(module) & MODULES.keys()
         if room_of(module) != room_of(other)
         and FLOOR[room_of(module)] <= FLOOR[room_of(other)]
     ]
@@ -70,6 +76,19 @@ def test_imports_go_down():
 def test_no_circle():
     """Also inside rooms; the error names the modules of a circle."""
     graphlib.TopologicalSorter({name: imported(name) for name in MODULES}).prepare()
+
+
+def test_what_the_library_imports_is_required():
+    """By the project or by an extra for users: JAX may stop to bring it along."""
+    project = tomllib.loads((PACKAGE.parent / "pyproject.toml").read_text())["project"]
+    extras = project["optional-dependencies"]
+    for_users = [extras[name] for name in extras.keys() - {"docs", "lint", "test"}]
+    required = {Requirement(x).name for x in sum(for_users, project["dependencies"])}
+    packages = {name.partition(".")[0] for each in MODULES for name in imported(each)}
+    packages -= {"decentral_jax", *sys.stdlib_module_names}
+    providers = packages_distributions()
+    assert "optax" in packages
+    assert not {x for x in packages if required.isdisjoint(providers.get(x, [x]))}
 
 
 def test_the_root_has_only_public_modules():
