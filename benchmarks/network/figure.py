@@ -28,6 +28,8 @@ LINES = {
 def draw(rows: list[dict], path: str | Path) -> None:
     """Draws seconds to the target against bandwidth: a panel per task, labeled lines.
 
+    Extrapolated times are hollow points.
+
     Args:
       rows: Rows of `network.csv`. If none of `LINES` has reached the target, there is
         no figure.
@@ -41,18 +43,16 @@ def draw(rows: list[dict], path: str | Path) -> None:
     if not rows:
         return
     names = list(dict.fromkeys(row["task"] for row in rows))
+    rows.sort(key=lambda row: float(row["mbit"]))
     figure = plt.figure(figsize=(8.5, 4.2), layout="constrained")
     panels = figure.subplots(1, len(names), sharey=True, squeeze=False)[0]
     bandwidths = sorted({float(row["mbit"]) for row in rows})
     for ax, task in zip(panels, names, strict=True):
         lines = {
             name: [
-                seconds
-                for _, seconds in sorted(
-                    (float(row["mbit"]), float(row["seconds"]))
-                    for row in rows
-                    if (row["task"], row["name"]) == (task, name)
-                )
+                float(row["seconds"])
+                for row in rows
+                if (row["task"], row["name"]) == (task, name)
             ]
             for name in LINES
         }
@@ -61,7 +61,11 @@ def draw(rows: list[dict], path: str | Path) -> None:
             if not line:
                 continue
             label, color, dash = LINES[name]
-            ax.loglog(bandwidths, line, dash, marker="o", color=color, linewidth=2.5)
+            ax.loglog(bandwidths, line, dash + "o", color=color, lw=2.5, mfc="white")
+            for row in rows:
+                is_measured = row.get("mark") != "~"
+                if is_measured and (row["task"], row["name"]) == (task, name):
+                    ax.plot(float(row["mbit"]), float(row["seconds"]), "o", color=color)
             # Labels of lines that end close together keep a distance.
             height = max(height + 0.17, np.log10(line[-1]))
             place = 1.25 * bandwidths[-1], 10**height
@@ -74,6 +78,7 @@ def draw(rows: list[dict], path: str | Path) -> None:
         ax.spines[["top", "right"]].set_visible(False)
     panels[0].yaxis.set_major_formatter("{x:,g}")
     panels[0].set_ylabel("seconds to the target", fontsize=12)
+    figure.supxlabel("Hollow points are extrapolated from a few steps.", fontsize=11)
     figure.savefig(path, dpi=200)
     plt.close(figure)
 
