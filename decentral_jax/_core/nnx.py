@@ -1,7 +1,7 @@
 """Flax nnx trees, without importing Flax: a caller who passes them has imported it."""
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import jax
@@ -16,12 +16,8 @@ def values(tree: PyTree) -> PyTree:
     `nnx.Optimizer` wraps the optimizer's state in variables of types of its own, so
     that the trees of the state and of the model differ in structure.
     """
-    nnx = sys.modules.get("flax.nnx")
-    if nnx is None:
+    if "flax.nnx" not in sys.modules:
         return tree
-
-    def is_variable(x):
-        return isinstance(x, nnx.Variable)
 
     def value(x):
         # It may also be a placeholder, such as `optax.MaskedNode`.
@@ -32,16 +28,16 @@ def values(tree: PyTree) -> PyTree:
 
 def variables_of(tree: PyTree) -> list[Any]:
     """Returns all variables, without their paths: every step needs them."""
-    kind = sys.modules["flax.nnx"].Variable
+    kind = getattr(sys.modules.get("flax.nnx"), "Variable", None)
     found = []
 
-    def is_variable(x):
+    def visit(x):
         # `isinstance` takes ten times as long.
         if is_found := kind in type(x).__mro__:
             found.append(x)
         return is_found
 
-    jax.tree.leaves(tree, is_leaf=is_variable)
+    jax.tree.leaves(tree, is_leaf=visit)
     return found
 
 
@@ -56,6 +52,11 @@ def set_values(variables: Sequence[Any], new: Sequence[PyTree]) -> None:
             variable.set_raw_value(value)
         else:
             slot.__set__(variable, value)
+
+
+def is_variable(x: object) -> bool:
+    nnx = sys.modules.get("flax.nnx")
+    return nnx is not None and isinstance(x, nnx.Variable)
 
 
 def is_optimizer(x: object) -> bool:
@@ -79,25 +80,35 @@ def check_merged(opt_state: PyTree, params: PyTree) -> None:
         )
 
 
-def check_untied(tree: PyTree) -> None:
-    """Checks that no module in a tree holds one `nnx.Variable` in two places.
+def tie_in_modules(tree: PyTree) -> str | None:
+    """Describes a variable that the modules of a tree hold in two places, if any.
 
     A pytree would hold two independent copies: tied weights would become different, and
-    layers that share a stream of random numbers would draw the same ones.
+    layers that share a stream of random numbers would draw the same ones. A whole
+    module that occurs twice, such as a model and the start of its average, is no tie.
     """
-    for _, module in outermost(tree, "Pytree"):
-        places = {}
-        for path, variable in outermost(module, "Variable"):
-            place = jax.tree_util.keystr(path)
+    beside = [path for path, _ in models_beside_optimizers(tree)]
+    modules = {id(x): (p, x) for p, x in outermost(tree, "Pytree") if p not in beside}
+    return first_tie(modules.values())
+
+
+def first_tie(parts: Iterable[tuple[Any, PyTree]]) -> str | None:
+    """Describes a variable that is in two places of some trees, each after its path."""
+    places = {}
+    for prefix, part in parts:
+        for path, variable in outermost(part, "Variable"):
+            place = jax.tree_util.keystr((*prefix, *path))
             first = places.setdefault(id(variable), place)
             if first != place:
-                raise ValueError(
-                    f"one {type(variable).__name__} is both {first} and {place} of a "
-                    f"{type(module).__name__}, which would become two: for tied "
-                    "weights, pass the state of nnx.split, and call nnx.merge in the "
-                    "step; give each random layer a stream of its own, such as "
-                    "rngs.fork()."
+                return (
+                    f"one {type(variable).__name__} is both {first} and {place}, and "
+                    "would become two: to keep it shared, as for tied weights, pass "
+                    "the state of one nnx.split of all that holds it, and call "
+                    "nnx.merge in the step; for independent copies, pass "
+                    "nnx.clone(model); give each random layer a stream of its own, "
+                    "such as rngs.fork(); call ema.apply_to(model) inside the step"
                 )
+    return None
 
 
 def models_beside_optimizers(tree: PyTree) -> list[tuple[Any, Any]]:

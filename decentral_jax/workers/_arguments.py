@@ -104,6 +104,8 @@ class Arguments:
                 )
             if isinstance(x, Tracer) or not isinstance(x, jax.Array):
                 return x
+            if not x.ndim or len(x) % math.prod(self.layout.shape):
+                return x  # `separate` refuses it, and names the remedy.
             return jax.device_put(x, sharding)
 
         given = self._signature.bind(*args, **kwargs)
@@ -155,6 +157,31 @@ class Arguments:
         except (TypeError, ValueError):
             # Functions written in C may have no signature.
             return {"arguments": own}
+
+    def all_named(self, own: PyTree, shared: PyTree) -> dict[str, PyTree]:
+        """Returns the own and the shared arguments by the names of their parameters."""
+        return {**self.named(own), **shared}
+
+    def named_without_static(
+        self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> Mapping[str, PyTree]:
+        """Returns `all_named` for a call that leaves out the static arguments."""
+        if not self.static:
+            return self.all_named(*self.by_role(args, kwargs)[:2])
+        parameters = self._signature.parameters.values()
+        others = [p for p in parameters if p.name not in self.static]
+        return inspect.Signature(others).bind(*args, **kwargs).arguments
+
+    def names_at(self, positions: Sequence[int]) -> set[str]:
+        """Returns the names that `all_named` gives the arguments at some positions."""
+        try:
+            parameters = self._signature.parameters.values()
+        except (TypeError, ValueError):
+            return {"arguments"} if positions else set()
+        by_name = inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.VAR_KEYWORD
+        names = [p.name for p in parameters if p.kind not in by_name]
+        # All positions after the last name belong to it, as in `*args`.
+        return {names[min(i, len(names) - 1)] for i in positions if names}
 
     def check(self, own: PyTree, shared: PyTree) -> None:
         """Checks that all arguments are arrays, and own ones have the worker axes."""

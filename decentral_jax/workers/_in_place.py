@@ -1,40 +1,59 @@
-"""What a step changes in place: Flax nnx objects among its arguments.
+"""Brings what a function changes in Flax nnx arguments back to the caller's objects.
 
-The step receives copies of these objects. If it trains, which means that it updates an
-optimizer and does not return it, its changes reach the caller's objects, as with
-`nnx.jit`. Other functions may overwrite their copies, for example with the averaged
-model to evaluate, and only what they add to metrics stays.
+The function receives copies of these objects. `Changes` compares them before and after
+the call, while JAX traces it. The compiled program returns the changes beside the
+results, as an `InPlace`, which then writes them.
 """
 
 import dataclasses
-import logging
-import sys
-from collections.abc import Callable, Mapping
-from typing import Any
+import operator
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, Self
 
 import jax
+import jax.numpy as jnp
 
-from decentral_jax._core.nnx import outermost, set_values, variables_of
+from decentral_jax._core.nnx import is_variable, set_values, variables_of
 from decentral_jax._core.numbers import PyTree
-
-logger = logging.getLogger(__name__)
+from decentral_jax.workers._references import (
+    has_references,
+    objects_of,
+    overwrite,
+    with_objects,
+    with_references,
+)
 
 
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class InPlace:
-    """Results of a function that changes its arguments."""
+    """Results of a function that changes its arguments, with these changes.
 
-    results: Any  # what it returns
-    values: list[Any]  # new values of variables
-    # Numbers of these variables among those of the arguments.
+    Numbers are positions in `objects_of(arguments)`. Almost all changes are new values
+    of variables, which take the least time to write.
+    """
+
+    results: Any  # what the function returns
+    values: list[Any]  # new values of variables, of the same shapes as before
+    others: dict[int, Any]  # by number, copies of objects that have changed otherwise
+    shared: dict[int, Any]  # the same for the objects in shared arguments
+    # Numbers of the variables of `values`.
     places: tuple[int, ...] = dataclasses.field(metadata={"static": True})
+    # Whether `results` refer to objects of the arguments.
+    returns_arguments: bool = dataclasses.field(metadata={"static": True})
 
-    def write(self, arguments: PyTree) -> Any:
-        """Gives the caller's variables their new values, and returns the results."""
-        variables = variables_of(arguments)
+    def write(self, variables: Sequence[Any], arguments: Callable[[], PyTree]) -> Any:
+        """Changes the caller's objects, and returns the results.
+
+        `arguments` returns the caller's arguments by name, which hold `variables`.
+        """
         set_values([variables[place] for place in self.places], self.values)
-        return self.results
+        if not (self.others or self.shared or self.returns_arguments):
+            return self.results
+        objects = objects_of(arguments())
+        for number, copy in (self.others | self.shared).items():
+            overwrite(objects[number], with_objects(copy, objects))
+        return with_objects(self.results, objects)
 
     def aligned(
         self, arguments: PyTree, change: Callable[[Any, Any], Any]
@@ -44,99 +63,94 @@ class InPlace:
         old = [variables[place].get_raw_value() for place in self.places]
         return jax.tree.map(change, self.values, old)
 
+    def with_one_shared_copy(self, num_axes: int) -> Self:
+        """Removes the worker axes from the shared objects, which all workers have."""
+        first = jax.tree.map(lambda x: x[(0,) * num_axes], self.shared)
+        return dataclasses.replace(self, shared=first)
+
 
 class Changes:
-    """Follows the nnx variables in the arguments of a function that JAX traces.
+    """Follows the nnx objects in the arguments of a function that JAX traces.
 
-    If the caller has `donated` any argument, the arrays of variables that stay as they
-    are, such as frozen parameters, are gone after a call, too.
+    Args:
+      arguments: The arguments by name, before the call.
+      shared: Names of those that all workers share.
+      donated: Names of those whose arrays are gone after the call.
+
+    Attributes:
+      objects: All variables and modules of the arguments.
+      names: For each of them, the name of its argument.
     """
 
-    def __init__(self, arguments: Mapping[str, PyTree], donated: bool):
-        self._donated = donated
-        self._variables = outermost(arguments, "Variable")
-        self._old = [variable.get_raw_value() for _, variable in self._variables]
-        self._optimizers = [path for path, _ in outermost(arguments, "Optimizer")]
+    def __init__(
+        self,
+        arguments: Mapping[str, PyTree],
+        shared: Collection[str],
+        donated: Collection[str],
+    ):
+        self.objects = objects_of(arguments)
+        names = {id(x): name for name in arguments for x in objects_of(arguments[name])}
+        self.names = [names[id(x)] for x in self.objects]
+        self._shared, self._donated = shared, donated
+        self._numbers = {id(x): number for number, x in enumerate(self.objects)}
+        self._before = [jax.tree.flatten(self._copy(x)) for x in self.objects]
 
-    def values(self) -> dict[int, Any]:
-        """Returns the values that variables need after a call, by their numbers."""
-        values = [variable.get_raw_value() for _, variable in self._variables]
-        pairs = enumerate(zip(values, self._old, strict=True))
-        self._changed = [i for i, (value, old) in pairs if value is not old]
-        if self._changed and self._donated:
-            return dict(enumerate(values))
-        return {i: values[i] for i in self._changed}
+    def _copy(self, x: Any) -> Any:
+        """Copies one object, with references in place of the objects in it."""
+        return with_references(x, self._numbers, keep=x)
 
-    def kept(self, closed: Any, structure: Any) -> tuple[Any, Any]:
-        """Reduces the jaxpr of the function's results and `values` to what is needed.
+    def changed(self) -> list[int]:
+        """Returns the numbers of the objects that have changed."""
 
-        Takes and returns a jaxpr with the structure of its outputs. These are an
-        `InPlace` if changes must reach the caller, and otherwise the results.
+        def has_changed(number: int) -> bool:
+            leaves, structure = jax.tree.flatten(self._copy(self.objects[number]))
+            old_leaves, old_structure = self._before[number]
+            is_same = all(map(operator.is_, leaves, old_leaves))
+            return structure != old_structure or not is_same
+
+        return list(filter(has_changed, range(len(self.objects))))
+
+    def donated(self) -> list[int]:
+        """Returns the numbers of the objects that hold donated arrays."""
+        return [
+            number
+            for number, (leaves, _) in enumerate(self._before)
+            if leaves and self.names[number] in self._donated
+        ]
+
+    def is_shared(self, number: int) -> bool:
+        return self.names[number] in self._shared
+
+    def has_same_shapes(self, number: int) -> bool:
+        """Returns whether nothing but the values of an object's arrays has changed."""
+        leaves, structure = jax.tree.flatten(self._copy(self.objects[number]))
+        old_leaves, old_structure = self._before[number]
+        shapes, old_shapes = ([*map(jnp.shape, x)] for x in (leaves, old_leaves))
+        return structure == old_structure and shapes == old_shapes
+
+    def all_beside(self, results: Any) -> Any:
+        """Returns the results, with all changes, as `in_place=True` demands.
+
+        Objects of the arguments that the function returns will be the caller's own.
         """
-        outputs = closed.jaxpr.outvars
-        results, values = structure.unflatten(range(len(outputs)))
-        if values:
-            returned = {id(outputs[k]) for k in jax.tree.leaves(results)}
-            new = {i: [outputs[k] for k in jax.tree.leaves(values[i])] for i in values}
-            places = self._staying(new, returned, _used(closed.jaxpr, returned))
-            if places:
-                results = InPlace(results, [values[i] for i in places], tuple(places))
-        numbers, structure = jax.tree.flatten(results)
-        program = closed.jaxpr.replace(outvars=[outputs[k] for k in numbers])
-        return closed.replace(jaxpr=program), structure
+        numbers = {*self.changed(), *self.donated()}
+        return self.beside(with_references(results, self._numbers), numbers)
 
-    def _staying(
-        self, new: Mapping[int, list[Any]], returned: set[int], used: set[int]
-    ) -> list[int]:
-        """Returns the numbers of the nnx variables whose values must reach the caller.
-
-        In the jaxpr, `new` holds these values, the function returns the variables with
-        the ids `returned`, and its results depend on those with the ids `used`.
-        """
-        nnx = sys.modules["flax.nnx"]
-        optimizers: dict[Any, bool] = {}
-        params, others = [], []
-        for i in self._changed:
-            values = new[i]
-            path, variable = self._variables[i]
-            is_used = any(hasattr(x, "val") or id(x) in used for x in values)
-            owner = next((o for o in self._optimizers if path[: len(o)] == o), None)
-            if owner is not None:
-                # The new parameters depend on the optimizer's moments, but not on its
-                # number of steps.
-                is_step = str(path[len(owner)]) == ".step"
-                is_kept = is_used if is_step else any(id(x) in returned for x in values)
-                optimizers[owner] = optimizers.get(owner, False) or is_kept
-            elif isinstance(variable, nnx.Param):
-                params.append(is_used)
-            elif not (is_used or isinstance(variable, nnx.RngState)):
-                others.append(i)
-        trains_in_place = not all(optimizers.values())
-        if trains_in_place or (optimizers and params and not any(params)):
-            return list(new)
-        metrics = nnx.metrics.MetricState
-        lost = [self._variables[i] for i in others]
-        for name, kind in sorted(
-            {
-                (path[0].key, type(variable).__name__)
-                for path, variable in lost
-                if not isinstance(variable, metrics)
-            }
-        ):
-            logger.warning(
-                "%s has changed in place, at an nnx.%s, but the function does not "
-                "update an optimizer, and changes only its own copy: return it, too, "
-                "or the change is lost",
-                name,
-                kind,
-            )
-        return [i for i in others if isinstance(self._variables[i][1], metrics)]
-
-
-def _used(program: Any, results: set[int]) -> set[int]:
-    """Returns the ids of all variables of a jaxpr that given ones depend on."""
-    used = set(results)
-    for equation in reversed(program.eqns):
-        if not used.isdisjoint(map(id, equation.outvars)):
-            used.update(map(id, equation.invars))
-    return used
+    def beside(self, results: Any, numbers: Collection[int]) -> Any:
+        """Returns the results, in an `InPlace` if the caller needs any object."""
+        returns_arguments = has_references(results)
+        if not (numbers or returns_arguments):
+            return results
+        values, others, shared = {}, {}, {}
+        for number in sorted(numbers):
+            x = self.objects[number]
+            if self.is_shared(number):
+                shared[number] = self._copy(x)
+            elif is_variable(x) and self.has_same_shapes(number):
+                values[number] = x.get_raw_value()
+            else:
+                others[number] = self._copy(x)
+        places = tuple(values)
+        return InPlace(
+            results, list(values.values()), others, shared, places, returns_arguments
+        )

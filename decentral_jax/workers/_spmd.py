@@ -4,6 +4,7 @@ import dataclasses
 import functools
 import hashlib
 import inspect
+import logging
 import types
 from collections.abc import Callable, Hashable, Mapping
 from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar
@@ -11,24 +12,33 @@ from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar
 import jax
 import jax.numpy as jnp
 from jax.core import Tracer
-from jax.extend.core import jaxpr_as_fun
 from jax.stages import Wrapped
 
+from decentral_jax._core.nnx import first_tie, tie_in_modules, variables_of
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._programs.lockstep import check_lockstep
 from decentral_jax.processes._agreement import agree
 from decentral_jax.processes._watch import calls
 from decentral_jax.workers._arguments import Arguments
-from decentral_jax.workers._in_place import Changes, InPlace
+from decentral_jax.workers._in_place import InPlace
 from decentral_jax.workers._layout import inside_jit
-from decentral_jax.workers._objects import Objects, unflattened
+from decentral_jax.workers._objects import Call, Objects, unflattened
+from decentral_jax.workers._references import objects_of, with_objects
 from decentral_jax.workers._specialize import Specializer, remember
+from decentral_jax.workers._stages import InPlaceStage
+from decentral_jax.workers._tracing import trace_one_worker
+
+logger = logging.getLogger(__name__)
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 # In place of the sharding of an argument that is not on the workers' devices.
 UNKNOWN = object()
+
+
+@functools.cache
+def _warn_once(message: str) -> None:
+    logger.warning("%s", message)
 
 
 class _Program(NamedTuple):
@@ -63,6 +73,7 @@ class Spmd(Generic[P, R]):
         self,
         arguments: Arguments,
         donate_argnums: tuple[int, ...],
+        in_place: bool | None,
         specialize: bool,
         options: tuple[tuple[str, Any], ...],
     ):
@@ -70,6 +81,8 @@ class Spmd(Generic[P, R]):
         self._layout = layout = arguments.layout
         self._arguments, self._options = arguments, options
         self._donate_argnums = donate_argnums
+        self._in_place = in_place
+        self._is_first_call = True
         self._has_processes = not layout.replicated.is_fully_addressable
         self._specializer = Specializer(self._has_processes) if specialize else None
         self._chooses = bool(specialize or layout.inner or self._has_processes)
@@ -82,12 +95,16 @@ class Spmd(Generic[P, R]):
     def _compiled(self, *key: Any) -> Wrapped:
         """Returns `_all_workers` with these further arguments; for equal ones, once."""
         if key not in self._jitted:
-            setting = self._arguments, self._donate_argnums
+            setting = self._arguments, self._donate_argnums, self._in_place
             self._jitted[key] = _all_workers(*setting, *key)
         return self._jitted[key]
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         flat, held = self._objects.flattened(args, kwargs)
+        variables = None
+        if self._in_place or self._is_first_call:
+            variables = self._variables(held, args, kwargs)
+            self._is_first_call = False
         try:
             with self._layout.own_mesh():
                 placed = self._arguments.placed(*flat)
@@ -101,10 +118,30 @@ class Spmd(Generic[P, R]):
             # take too long.
             self.one_worker(*args, **kwargs)
             raise
-        if isinstance(results, InPlace):
-            own, _, _ = self._arguments.by_role(*held)
-            return results.write(self._arguments.named(own))
-        return results
+        if not isinstance(results, InPlace):
+            return results
+        if variables is None:
+            variables = self._variables(held, args, kwargs)
+        return results.write(variables, lambda: self._named(args, kwargs))
+
+    def _named(self, args: Any, kwargs: Any) -> dict[str, PyTree]:
+        """Returns the arguments of a call by name, except for static ones."""
+        own, shared, _ = self._arguments.by_role(args, kwargs)
+        return self._arguments.all_named(own, shared)
+
+    def _variables(self, held: Call, args: Any, kwargs: Any) -> list[Any]:
+        """Returns the nnx variables of a call, after a check that none is tied.
+
+        `held` has the same variables as the arguments, in trees that flatten quickly.
+        """
+        variables = variables_of(self._named(*held))
+        if len(set(map(id, variables))) < len(variables):
+            named = self._named(args, kwargs)
+            if self._in_place:
+                raise ValueError(f"{first_tie([((), named)])}.")
+            if tie := tie_in_modules(named):
+                _warn_once(tie)
+        return variables
 
     def __get__(self, instance: Any, owner: Any = None) -> Any:
         """Binds a method to its object; other functions in a class stay as they are."""
@@ -141,11 +178,11 @@ class Spmd(Generic[P, R]):
         """Traces one worker's program, in the layout in which it runs."""
         own, shared, static = self._arguments.separate(*unflattened(args, kwargs))
         self._arguments.check(own, shared)
-        setting = self._arguments, bool(self._donate_argnums), static
+        setting = self._arguments, self._donate_argnums, self._in_place, static
         found = []
 
         def one_worker(own, shared):
-            found.append(_traced(*setting, own, shared))
+            found.append(trace_one_worker(*setting, own, shared))
 
         jax.eval_shape(self._layout.map(one_worker), own, shared)
         return found[0]
@@ -182,9 +219,21 @@ class Spmd(Generic[P, R]):
                 if self._chooses:
                     jitted = self._choose(args, kwargs).jitted
                 found = getattr(jitted, name)(*args, **kwargs)
-                return found.results if isinstance(found, InPlace) else found
+            if isinstance(found, InPlace):
+                objects = objects_of(self._named(args, kwargs))
+                results = with_objects(found.results, objects)
+                return jax.eval_shape(lambda x: x, results)
+            if name != "eval_shape" and isinstance(found.out_info, InPlace):
+                return InPlaceStage(found, self._write)
+            return found
 
         return traced
+
+    def _write(self, results: InPlace, args: Any, kwargs: Any) -> Any:
+        """Writes the changes of a program that was compiled ahead of time."""
+        # Such a program is called without its static arguments.
+        named = self._arguments.named_without_static(args, kwargs)
+        return results.write(variables_of(named), lambda: named)
 
     def _cache_size(self) -> int:
         """Returns the number of compiled programs, like that of a jitted function."""
@@ -215,6 +264,7 @@ class Spmd(Generic[P, R]):
 def _all_workers(
     arguments: Arguments,
     donate_argnums: tuple[int, ...],
+    in_place: bool | None,
     options: tuple[tuple[str, Any], ...],
     shardings: tuple[Any, ...] = (),
     run: Callable[[PyTree, PyTree], PyTree] | None = None,
@@ -231,15 +281,17 @@ def _all_workers(
         own, shared, static = arguments.separate(*unflattened(args, kwargs))
 
         def one_worker(own, shared):
-            traced = _traced(arguments, bool(donate_argnums), static, own, shared)
-            return traced(own, shared)
+            setting = arguments, donate_argnums, in_place, static
+            return trace_one_worker(*setting, own, shared)(own, shared)
 
         if run is None:
             arguments.check(own, shared)
         results = arguments.layout.map(run or one_worker)(own, shared)
+        if isinstance(results, InPlace):
+            results = results.with_one_shared_copy(len(arguments.layout.shape))
         if not shardings:
             return results
-        return _split_alike(shardings, arguments, own, results)
+        return _split_alike(shardings, arguments, own, shared, results)
 
     return jax.jit(
         all_workers,
@@ -247,50 +299,6 @@ def _all_workers(
         static_argnames=arguments.static or None,
         compiler_options=dict(options) or None,
     )
-
-
-@dataclasses.dataclass(frozen=True, eq=False)
-class OneWorker:
-    """The traced program of one worker: a function of own and of shared arguments."""
-
-    closed: Any  # closed jaxpr
-    structure: Any  # structure of the results
-
-    def __call__(self, own: PyTree, shared: PyTree) -> PyTree:
-        leaves = jax.tree.leaves((own, shared))
-        return self.structure.unflatten(jaxpr_as_fun(self.closed)(*leaves))
-
-
-def _traced(
-    arguments: Arguments,
-    donated: bool,
-    static: Mapping[str, Any],
-    own: PyTree,
-    shared: PyTree,
-) -> OneWorker:
-    """Traces the function of one worker, inside the maps over the workers.
-
-    The checks and the compilation use the same program: to trace it takes long.
-    """
-    leaves, structure = jax.tree.flatten((own, shared))
-    found = []
-
-    def flat(*leaves):
-        own, shared = structure.unflatten(leaves)
-        changes = Changes(arguments.named(own), donated)
-        results = arguments.call(static, own, shared)
-        values, tree = jax.tree.flatten((results, changes.values()))
-        found.extend((changes, tree))
-        return values
-
-    closed = jax.make_jaxpr(flat)(*leaves)
-    changes, tree = found
-    closed, tree = changes.kept(closed, tree)
-    num_own = len(jax.tree.leaves(own))
-    numbered = tree.unflatten(range(tree.num_leaves))
-    paths = [path for path, _ in jax.tree.leaves_with_path(numbered)]
-    check_lockstep(closed, num_own, paths, arguments.layout.bound_axes)
-    return OneWorker(closed, tree)
 
 
 def _sharding_of(leaf: Any) -> Any:
@@ -301,7 +309,11 @@ def _sharding_of(leaf: Any) -> Any:
 
 
 def _split_alike(
-    shardings: tuple[Any, ...], arguments: Arguments, own: PyTree, results: PyTree
+    shardings: tuple[Any, ...],
+    arguments: Arguments,
+    own: PyTree,
+    shared: PyTree,
+    results: PyTree,
 ) -> PyTree:
     """Gives results, or their parts, the shardings of arguments of the same types."""
 
@@ -327,7 +339,7 @@ def _split_alike(
 
     def place(results):
         if isinstance(results, InPlace):
-            values = results.aligned(arguments.named(placed), constrain)
+            values = results.aligned(arguments.all_named(placed, shared), constrain)
             return dataclasses.replace(
                 results, results=place(results.results), values=values
             )

@@ -10,7 +10,7 @@ import numpy as np
 from jax.sharding import Mesh, PartitionSpec, Sharding
 
 from decentral_jax._core.checks import check_arrays, check_axis_name, check_leading_axes
-from decentral_jax._core.nnx import check_untied
+from decentral_jax._core.nnx import tie_in_modules
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.wording import counted, replacement
 from decentral_jax._exchange.axis import AxisName
@@ -167,10 +167,12 @@ class Workers:
           `jax.random.fold_in(key, dj.worker_index())` in the step.
 
         Raises:
-          ValueError: If an nnx module holds one variable in two places.
+          ValueError: If an nnx module holds one variable in two places, or two
+            modules share one. A whole module that occurs twice becomes two copies.
         """
         check_arrays("tree", tree)
-        check_untied(tree)
+        if tie := tie_in_modules(tree):
+            raise ValueError(f"{tie}.")
         if self.num_workers > 1:
             report_copies(tree)
         return copies_of(tree, self._layout, specs)
@@ -286,6 +288,7 @@ class Workers:
         fn: Callable[P, R],
         donate_argnums: int | Sequence[int] = (),
         *,
+        in_place: bool | None = None,
         batch_argnames: str | Sequence[str] = (),
         shared_argnames: str | Sequence[str] = (),
         static_argnames: str | Sequence[str] = (),
@@ -305,6 +308,15 @@ class Workers:
             other workers through collectives over `axis_name`.
           donate_argnums: Positions of arguments to donate: their memory may be reused
             for the results. Use it for the training state.
+          in_place: What becomes of the changes that `fn` makes to Flax nnx objects
+            among its arguments. With True, every change stays, as with `nnx.jit`, and
+            an argument that `fn` returns is the caller's own object. With False, `fn`
+            changes only its own copies, as an evaluation may. With None, new values
+            stay if `fn` updates an optimizer, and does not return both it and the
+            model. Otherwise, only metrics stay, and the random streams of a training
+            step. A warning then names each change that is neither kept nor returned. A
+            call takes least time if each object is an argument of its own, not part of
+            a tuple.
           batch_argnames: Names of parameters of `fn` that receive a part of a batch.
             The caller passes the examples of all workers, `[examples, ...]`, and each
             worker gets equally many, in order. In several processes, pass arrays that
@@ -340,16 +352,12 @@ class Workers:
           the structure and shapes of an argument, such as the training state, is split
           like this argument.
 
-          What `fn` changes in place in nnx objects stays changed, as with `nnx.jit`, if
-          it updates an optimizer and does not return it. Other functions change their
-          own copy, except for metrics. A call takes least time if each of these objects
-          is an argument of its own, not part of a tuple.
-
         Raises:
           ValueError: The returned function raises it if a branch with a collective, or
             a step counter, depends on one worker's own data; if the examples of a batch
             cannot be divided evenly; or if another process would run a different
-            program.
+            program. With `in_place=True`, also if the arguments hold one nnx variable
+            in two places, or if workers change a shared argument differently.
           TimeoutError: The returned function raises it if another process does not
             reach this program in time.
 
@@ -365,6 +373,11 @@ class Workers:
         """
         if not callable(fn):
             raise TypeError(f"fn must be a function of one worker's trees, got {fn!r}.")
+        if not (in_place is None or isinstance(in_place, bool)):
+            raise TypeError(
+                f"in_place must be True, False, or None, got {in_place!r}: pass True "
+                "to keep all changes of nnx arguments."
+            )
         arguments = Arguments.of(
             fn,
             self._layout,
@@ -377,7 +390,7 @@ class Workers:
         if compiler_options is None:
             compiler_options = self.compiler_options
         options = tuple(sorted(compiler_options.items()))
-        setting = arguments, tuple(donate_argnums), specialize, options
+        setting = arguments, tuple(donate_argnums), in_place, specialize, options
         if reads_nothing(fn):
             return self._once(*setting)
         count_call(fn)

@@ -1,0 +1,27 @@
+"""Ahead-of-time compilation of functions that change their arguments in place."""
+
+from collections.abc import Callable
+from typing import Any
+
+
+class InPlaceStage:
+    """A traced, lowered, or compiled program of JAX, whose calls write their changes.
+
+    `write` takes the program's results, and the arguments of the call.
+    """
+
+    def __init__(self, stage: Any, write: Callable[[Any, Any, Any], Any]):
+        self._stage = stage
+        self._write = write
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stage, name)
+
+    def lower(self, *args: Any, **kwargs: Any) -> "InPlaceStage":
+        return InPlaceStage(self._stage.lower(*args, **kwargs), self._write)
+
+    def compile(self, *args: Any, **kwargs: Any) -> "InPlaceStage":
+        return InPlaceStage(self._stage.compile(*args, **kwargs), self._write)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self._write(self._stage(*args, **kwargs), args, kwargs)
