@@ -156,7 +156,7 @@ def average(
     Returns:
       The mean, equal on all workers, in a tree of the same shapes. Floating-point and
       complex dtypes do not change. The mean of integers or booleans is float32, or
-      float64 under `jax_enable_x64`.
+      float64 under `jax_enable_x64`. If all workers pass True, it is exactly 1.
 
     Example:
       >>> import decentral_jax as dj, jax, jax.numpy as jnp

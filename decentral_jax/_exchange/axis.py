@@ -31,6 +31,21 @@ from decentral_jax._exchange.plans import Round
 __all__ = ["DEVICES", "VIRTUAL", "AxisName", "WorkerAxis"]
 
 
+def divided(total: jax.Array, count: int) -> jax.Array:
+    """Divides a sum by the number of its terms; a whole number comes out exactly.
+
+    XLA multiplies by the rounded reciprocal, and 41 * (1 / 41) is less than 1 in
+    float32. Programs compare means of Booleans and counts with whole numbers.
+    """
+    quotient = total / count
+    if count.bit_count() == 1:  # the reciprocal is exact
+        return quotient
+    whole = jnp.round(quotient)
+    rest = total - whole * count
+    # Adding a rest of 0 keeps the derivative, which rounding has lost.
+    return jnp.where(rest == 0, whole + rest / count, quotient)
+
+
 class WorkerAxis(BoundAxis):
     """A bound worker axis, over which arrays are exchanged."""
 
@@ -58,12 +73,30 @@ class WorkerAxis(BoundAxis):
         return mapped_packed(self._mean, tree, self, ALL_REDUCE_BUCKET_BYTES)
 
     def _mean(self, x: jax.Array) -> jax.Array:
-        first = widened(x.dtype) != x.dtype
-        y = wide(x) / self.size if first else x
+        if widened(x.dtype) == x.dtype:
+            return divided(self.total(x), self.size)
+        # Devices add in half precision, in which a third or a seventh of 1 is rounded.
+        # So divide by a power of two first, and make up for it after the sum.
+        power = 1 << (self.num_devices - 1).bit_length()
+        y = wide(x) / (self.num_virtual * power)
         if self.virtual:
             y = lax.psum(y, self.virtual)
         y = self.device_total(y.astype(x.dtype))
-        return y if first else y / self.size
+        if power == self.num_devices:
+            return y
+        return (wide(y) * (power / self.num_devices)).astype(x.dtype)
+
+    def all_equal(self, tree: Tree) -> Tree:
+        """Returns for each entry of integer arrays whether all workers have it."""
+
+        def compare(x):
+            # The largest complement is the complement of the smallest number.
+            largest = jnp.stack([x, ~x])
+            for names in filter(None, (self.virtual, self.mesh)):
+                largest = lax.pmax(largest, names)
+            return largest[0] == ~largest[1]
+
+        return mapped_packed(compare, tree, self, ALL_REDUCE_BUCKET_BYTES)
 
     def weighted_total(self, x: jax.Array, weight: jax.Array) -> jax.Array:
         """Returns the sum of all workers' arrays times their weights."""
