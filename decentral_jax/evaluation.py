@@ -2,7 +2,7 @@
 
 import functools
 import itertools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -14,6 +14,7 @@ from decentral_jax._core.nnx import check_merged, values
 from decentral_jax._core.numbers import Covered, PyTree, wide
 from decentral_jax._core.states import told
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._exchange.equal_leaves import mean_of_different
 from decentral_jax.mixing import average
 
 __all__ = ["consensus_distance", "eval_params"]
@@ -31,9 +32,10 @@ def eval_params(
     `optax.chain`, `optax.masked`, `optax.partition`, and similar wrappers. For leaves
     that no such state covers, it averages the parameters themselves.
 
-    Leaves that `optax.masked` or `optax.partition` keeps from the algorithm, and for
-    which no other optimizer has a state, are not sent, and stay as they are. They are
-    frozen, or belong to one worker alone.
+    A layer that each worker trains alone is averaged, too. A leaf that is equal on all
+    workers, such as a frozen one, keeps its bits, and integers stay as they are. The
+    workers first compare checksums, 8 bytes per leaf, so that a frozen base model is
+    not sent. `dj.communication_cost` cannot know the outcome, and counts all leaves.
 
     Args:
       opt_state: The optimizer state, as `init` and `update` return it; of an
@@ -67,20 +69,20 @@ def eval_params(
 def averaged(
     tree: PyTree,
     axis_name: AxisName,
-    left_out: Iterable[bool] = itertools.repeat(False),
+    may_be_frozen: Sequence[bool] | None = None,
 ) -> PyTree:
-    """Averages the floating-point leaves of a tree in one call, but not those left out.
+    """Returns the mean, but a leaf that is equal on all workers keeps its bits.
 
-    Frozen leaves may be integers, which have no mean.
+    Integers and PRNG keys have no mean, and stay as they are. `may_be_frozen` has one
+    entry per leaf, and only saves bytes; see `mean_of_different`.
     """
     leaves, structure = jax.tree.flatten(tree)
-    chosen = [
-        jnp.issubdtype(jnp.result_type(x), jnp.inexact) and not out
-        for x, out in zip(leaves, left_out, strict=False)
-    ]
-    means = iter(average(list(itertools.compress(leaves, chosen)), axis_name))
+    has_mean = [jnp.issubdtype(jnp.result_type(x), jnp.inexact) for x in leaves]
+    arrays = [jnp.asarray(x) for x in itertools.compress(leaves, has_mean)]
+    hints = list(itertools.compress(may_be_frozen or [False] * len(leaves), has_mean))
+    means = iter(mean_of_different(arrays, WorkerAxis.bind(axis_name), hints))
     return structure.unflatten(
-        next(means) if mean else x for x, mean in zip(leaves, chosen, strict=True)
+        next(means) if mean else x for x, mean in zip(leaves, has_mean, strict=True)
     )
 
 
@@ -112,7 +114,8 @@ def evaluated(opt_state: optax.OptState, params: PyTree) -> PyTree:
 def _left_out(opt_state: optax.OptState, params: PyTree) -> list[bool]:
     """Returns which leaves of the parameters an algorithm of this library leaves out.
 
-    A leaf that any tree in the state covers is not left out: it may be trained.
+    A leaf that any tree in the state covers is not left out. The other ones are frozen,
+    or each worker trains them alone with an optimizer that has no state.
     """
     count = len(jax.tree.leaves(params))
     left_out, covered = [False] * count, [False] * count

@@ -21,12 +21,15 @@ import jax
 from jax.extend.core import JaxprEqn
 
 from decentral_jax._core.numbers import equal_on_all_workers, value_equal_on_all_workers
-from decentral_jax._programs.interpreter import Events, Interpreter, Rule
+from decentral_jax._programs.interpreter import Events, Interpreter, Rule, Sources
 from decentral_jax._programs.jaxprs import KINDS, axes_of, is_discrete, named_axes
 
 # Names of the jitted functions that mark a value that must be equal on all workers.
 MARKER = getattr(equal_on_all_workers, "__name__")  # noqa: B009
 VALUE_MARKER = getattr(value_equal_on_all_workers, "__name__")  # noqa: B009
+
+# Name of a jitted function of `_exchange.equal_leaves`, which acts as one all-reduce.
+MEAN_MARKER = "mean_unless_equal"
 
 REMEDY = (
     "Name arguments that are equal on all workers in shared_argnames of spmd. Skip a "
@@ -156,19 +159,28 @@ class _Origins(Interpreter[_Origin]):
         reduces = KINDS.get(name) in ("all-reduce", "all-gather")
         if not reduces or eqn.params.get("axis_index_groups"):
             common = frozenset()
+        counting = name in COUNTING or name in KINDS
 
         def follow(values, events):
             events += axes
-            if common and common == self._axes:
-                return [COMMON] * count
-            origin = _join(values, name in COUNTING or name in KINDS)
-            return [origin._replace(varies=origin.varies - common)] * count
+            return [self._equal_along(common, _join(values, counting))] * count
 
         return follow
+
+    def _equal_along(self, axes: frozenset[str], origin: _Origin) -> _Origin:
+        """Returns the origin of a value after a reduction over some axes."""
+        if axes and axes == self._axes:
+            return COMMON
+        return origin._replace(varies=origin.varies - axes)
 
     def call(
         self, eqn: JaxprEqn, programs: list[Any], values: list[_Origin], events: Events
     ) -> Sequence[_Origin]:
+        if eqn.params.get("name") == MEAN_MARKER:
+            _, used = Sources()(programs[0], [Sources.unknown] * len(values))
+            axes = self._axes.intersection(used)
+            events += axes
+            return [self._equal_along(axes, origin) for origin in values]
         if eqn.params.get("name") == MARKER:
             counter: Any = eqn.invars[0].aval
             if values[0].varies and counter.shape:

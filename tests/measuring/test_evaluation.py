@@ -1,7 +1,5 @@
 """Evaluation models of algorithms that see only some of the leaves."""
 
-import functools
-
 import jax
 import jax.numpy as jnp
 import networkx as nx
@@ -12,6 +10,7 @@ from flax import nnx
 from jax import lax
 
 import decentral_jax as dj
+from tests.support.averaged_shapes import averaged_shapes
 from tests.support.layouts import LAYOUTS, batched, named
 from tests.support.registry import ALGORITHMS
 
@@ -62,21 +61,18 @@ def test_frozen_leaves_are_kept_and_change_nothing(name, wrapper):
     params = {"backbone": backbone, "head": head}
     found, after = train(with_frozen, params, "vmap", algorithm.shape)
     np.testing.assert_array_equal(after["backbone"], np.tile(backbone, (N, 1)))
-    np.testing.assert_allclose(found["backbone"], after["backbone"], rtol=1e-6)
+    np.testing.assert_array_equal(found["backbone"], after["backbone"])
     # The state of an algorithm whose workers take equal steps may not tell.
     if not algorithm.alone:
-        np.testing.assert_array_equal(found["backbone"], after["backbone"])
         sizes = named(algorithm.shape)
-        few, many = (
-            dj.communication_cost(
-                functools.partial(dj.eval_params, axis_name=tuple(sizes)),
-                tx.init(params),
-                params,
-                axis_sizes=sizes,
-            )
-            for tx, params in ((tx, {"head": head}), (with_frozen, params))
-        )
-        assert few.bytes_sent == many.bytes_sent
+
+        def evaluate(own_head):
+            model = {"backbone": backbone, "head": own_head}
+            return dj.eval_params(with_frozen.init(model), model, tuple(sizes))
+
+        with averaged_shapes() as shapes:
+            jax.block_until_ready(LAYOUTS["shard_map"](evaluate, sizes)(TARGETS))
+        assert backbone.shape not in shapes
     np.testing.assert_allclose(found["head"], expected["head"], atol=1e-6)
     assert np.abs(found["head"]).max() > 0 or np.abs(expected["head"]).max() == 0
 

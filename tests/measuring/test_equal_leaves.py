@@ -1,0 +1,141 @@
+"""The model to evaluate: what differs is averaged, and what is equal keeps its bits."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from jax import lax
+
+import decentral_jax as dj
+from decentral_jax.evaluation import averaged
+from tests.support.averaged_shapes import averaged_shapes
+from tests.support.layouts import LAYOUTS
+
+NO_STATE = optax.EmptyState()
+LOCAL = {
+    "sgd": optax.sgd(0.1),
+    "scale": optax.scale(-0.1),  # the same state as `optax.set_to_zero`
+    "momentum": optax.sgd(0.1, momentum=0.9),
+}
+
+
+def normal(*shape, dtype="float32"):
+    return jnp.asarray(np.random.default_rng(0).normal(size=shape), dtype)
+
+
+def copies(x, count):
+    return jnp.stack([x] * count)
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("local", LOCAL)
+def test_a_layer_that_workers_train_alone_is_averaged(local, layout):
+    parts = {"body": dj.local_sgd(0.1, period=2), "head": LOCAL[local]}
+    parts["base"] = optax.set_to_zero()
+    tx = optax.partition(parts, {name: name for name in parts})
+    params = {"base": copies(normal(5), 8), "body": normal(8, 3), "head": normal(8, 2)}
+    found = LAYOUTS[layout](lambda p: dj.eval_params(tx.init(p), p))(params)
+    np.testing.assert_array_equal(found["base"], params["base"])
+    for name in ("body", "head"):
+        expected = copies(params[name].mean(0), 8)
+        np.testing.assert_allclose(found[name], expected, atol=1e-6)
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32", "complex64"])
+@pytest.mark.parametrize(("count", "devices"), [(3, 3), (7, 7), (41, 1), (21, 3)])
+def test_equal_leaves_keep_their_bits(count, devices, dtype):
+    workers = dj.Workers(count, devices=jax.devices()[:devices])
+    special = jnp.asarray([np.nan, -0.0, np.inf], dtype)
+    frozen = jnp.concatenate([normal(500, dtype=dtype), special])
+    params = {"frozen": copies(frozen, count), "own": normal(count, 4, dtype=dtype)}
+    params["empty"] = jnp.zeros((count, 0), dtype)
+    found = workers.spmd(lambda p: dj.eval_params(NO_STATE, p))(params)
+    assert np.array(found["frozen"]).tobytes() == np.array(params["frozen"]).tobytes()
+    expected = np.array(params["own"]).astype(complex).mean(0)
+    for mean in np.array(found["own"]).astype(complex):
+        np.testing.assert_allclose(mean, expected, atol=0.02)
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float32", "float64", "complex64"])
+def test_similar_leaves_are_not_taken_for_equal(dtype, x64):
+    """Sums and exclusive ors of the bits would miss some of these differences."""
+    x = normal(4, 4, dtype=dtype)
+    others = {
+        "one entry": x.at[3, 3].multiply(2),
+        "swapped rows": x[::-1],
+        "transposed": x.T,
+        "all signs": -x,
+        "two signs": x.at[0, :2].multiply(-1),
+    }
+    if dtype == "complex64":
+        others["imaginary part"] = x + 1j
+    pairs = {name: jnp.stack([x, other]) for name, other in others.items()}
+    both = dj.Workers(2).spmd(lambda t: (averaged(t, "workers"), dj.average(t)))
+    jax.tree.map(np.testing.assert_array_equal, *both(pairs))
+
+
+@pytest.mark.parametrize("shape", [(), (2, 5)])
+@pytest.mark.parametrize("devices", [1, 7])
+def test_many_small_leaves_are_compared_one_by_one(devices, shape):
+    leaves = list(normal(40, 7, *shape))
+    leaves[::2] = [copies(x[0], 7) for x in leaves[::2]]
+    workers = dj.Workers(7, devices=jax.devices()[:devices])
+    found = workers.spmd(lambda tree: averaged(tree, "workers"))(leaves)
+    np.testing.assert_array_equal(found[::2], leaves[::2])
+    means = [copies(x.mean(0), 7) for x in leaves[1::2]]
+    np.testing.assert_allclose(found[1::2], means, atol=1e-6)
+
+
+@pytest.mark.parametrize("layout", ["shard_map", "pmap", "folded_2"])
+def test_a_frozen_base_is_not_sent(layout):
+    """No optimizer tells which of these leaves are frozen."""
+    base = jnp.ones((512, 512))
+
+    def evaluate(own):
+        return averaged([base, own, base[0, 0] + jnp.tile(own, 2**17)], "workers")
+
+    with averaged_shapes() as shapes:
+        jax.block_until_ready(LAYOUTS[layout](evaluate)(normal(8, 2)))
+    assert shapes == {(2,), (2**18,)}
+
+
+@pytest.mark.parametrize("devices", [1, 2, 4])
+def test_each_hub_has_its_own_mean(devices):
+    """The workers of one hub agree, and those of the other do not."""
+    workers = dj.Workers({"hub": 2, "worker": 2}, devices=jax.devices()[:devices])
+    evaluate = workers.spmd(lambda x: dj.eval_params(NO_STATE, x, "worker"))
+    found = evaluate(jnp.array([[5.0, 5.0], [1.0, 3.0]]))
+    np.testing.assert_array_equal(found, [[5, 5], [2, 2]])
+
+
+@pytest.mark.parametrize("specialize", [False, True])
+@pytest.mark.parametrize("devices", [1, 2, 4])
+def test_the_model_may_decide_whether_workers_communicate(devices, specialize):
+    def step(x):
+        is_large = dj.eval_params(NO_STATE, x) > 1
+        return lax.cond(is_large, dj.average, lambda x: x, x)
+
+    workers = dj.Workers(4, devices=jax.devices()[:devices])
+    found = workers.spmd(step, specialize=specialize)(jnp.arange(4.0))
+    np.testing.assert_array_equal(found, [1.5] * 4)
+
+
+def test_an_evaluation_on_some_workers_is_refused():
+    def step(x):
+        return lax.cond(x > 1, lambda x: dj.eval_params(NO_STATE, x), lambda x: x, x)
+
+    with pytest.raises(ValueError, match="must be equal on all workers"):
+        dj.Workers(4).spmd(step)(jnp.arange(4.0))
+
+
+def test_vmap_may_return_one_model():
+    evaluate = jax.vmap(dj.eval_params, axis_name="workers", out_axes=None)
+    assert evaluate(NO_STATE, jnp.arange(3.0)) == 1
+
+
+@pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_2"])
+def test_the_derivative_is_that_of_a_mean_where_workers_agree(layout):
+    evaluate = LAYOUTS[layout](lambda x: dj.eval_params(NO_STATE, x))
+    gradient = jax.grad(lambda x: jnp.asarray(evaluate(x)).reshape(-1)[:1].sum())
+    np.testing.assert_array_equal(gradient(jnp.ones(8)), [1 / 8] * 8)
