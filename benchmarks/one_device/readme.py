@@ -8,6 +8,7 @@ at the same loss.
 
 import re
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -77,7 +78,7 @@ def _runs(program: dict[str, Any]) -> dict[str, Callable[[], jax.Array]]:
         return lambda step: library.jit(library.vmap(step, axis_name="workers"))
 
     return {
-        "objects": on_objects(program["tx"], workers.spmd),
+        "objects": on_objects(program["tx"], partial(workers.spmd, in_place=True)),
         "objects, by hand": on_objects(_local_adam(), by_hand(nnx)),
         "arrays": on_arrays(program["tx"], workers.spmd),
         "arrays, by hand": on_arrays(_local_adam(), by_hand(jax)),

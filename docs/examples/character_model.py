@@ -88,20 +88,18 @@ def loss_fn(model, windows):
     return optax.softmax_cross_entropy_with_integer_labels(logits, targets).mean()
 
 
-def train_step(state, windows):
+def train_step(model, optimizer, windows):
     """Trains one worker on one micro-batch: an ordinary nnx step."""
-    model, optimizer = state
     loss, grads = nnx.value_and_grad(loss_fn)(model, windows)
     optimizer.update(model, grads)
-    return (model, optimizer), loss
+    return loss
 
 
-def update_ema(ema, state):
+def update_ema(ema, model, optimizer):
     """Moves the average of past models toward the workers' common model.
 
     Call it after an exchange, when each worker has this model.
     """
-    model, optimizer = state
     params = dj.eval_params(optimizer.opt_state, nnx.state(model, nnx.Param))
     return optax.incremental_update(params, ema, 1 - EMA_DECAY)
 
@@ -123,15 +121,14 @@ def create(workers, vocabulary):
     model = Transformer(vocabulary, nnx.Rngs(0))
     params = nnx.state(model, nnx.Param)
     optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
-    return workers.replicate(((model, optimizer), params))
+    return workers.replicate((model, optimizer, params))
 
 
-def test_loss(state, ema, windows):
+def test_loss(model, optimizer, ema, windows):
     """Returns the loss of the averaged past models, and of the common model.
 
     Each worker evaluates its part of the test text.
     """
-    model, optimizer = state
     params = dj.eval_params(optimizer.opt_state, nnx.state(model, nnx.Param))
     nnx.update(model, params)
     last = dj.average(loss_fn(model, windows))
@@ -143,18 +140,19 @@ def main() -> float:
     """Trains, prints and returns the test loss in nats per character."""
     text, test_windows, characters = load_text()
     workers = dj.Workers(NUM_WORKERS)  # on the available devices
-    state, ema = create(workers, len(characters))
-    micro_step = workers.spmd(train_step, donate_argnums=0)
+    model, optimizer, ema = create(workers, len(characters))
+    micro_step = workers.spmd(train_step, donate_argnums=(0, 1), in_place=True)
     average = workers.spmd(update_ema, donate_argnums=0)
     stream = batches(text)
     for step in range(1, STEPS + 1):
         for _ in range(ACCUMULATE):
-            state, loss = micro_step(state, workers.shard(next(stream)))
+            loss = micro_step(model, optimizer, workers.shard(next(stream)))
         if step % PERIOD == 0:
-            ema = average(ema, state)
+            ema = average(ema, model, optimizer)
         if step % (STEPS // 5) == 0:
             print(f"step {step}: loss {workers.gather(loss).mean():.3f}", flush=True)
-    losses = workers.spmd(test_loss)(state, ema, workers.shard(test_windows))
+    evaluate = workers.spmd(test_loss, in_place=False)  # overwrites only its copy
+    losses = evaluate(model, optimizer, ema, workers.shard(test_windows))
     averaged, last = (values[0] for values in workers.gather(losses))
     print(f"test loss {averaged:.3f}; without averaging {last:.3f}")
     return float(averaged)

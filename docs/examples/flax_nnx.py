@@ -48,37 +48,35 @@ def main() -> float:
     model = MLP(nnx.Rngs(0))
     optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
 
-    def train_step(state, batch):  # an ordinary nnx step, for one worker
-        model, optimizer = state
-
+    def train_step(model, optimizer, batch):  # an ordinary nnx step, for one worker
         def loss_fn(model):
             x, y = batch
             return optax.softmax_cross_entropy_with_integer_labels(model(x), y).mean()
 
         loss, grads = nnx.value_and_grad(loss_fn)(model)
         optimizer.update(model, grads)
-        return (model, optimizer), loss
+        return loss
 
-    def test_accuracy(state):
-        model, optimizer = state
+    def test_accuracy(model, optimizer):
         params = nnx.state(model, nnx.Param)
         distance = dj.consensus_distance(params)
         nnx.update(model, dj.eval_params(optimizer.opt_state, params))
         return jnp.mean(model(test_images).argmax(-1) == test_labels), distance
 
     print(f"{workers}, {topology}")
-    step = workers.spmd(train_step, donate_argnums=0)
-    state = workers.replicate((model, optimizer))
+    step = workers.spmd(train_step, donate_argnums=(0, 1), in_place=True)
+    model, optimizer = workers.replicate((model, optimizer))
     rng = np.random.default_rng(0)
     for i in range(1, STEPS + 1):
         chosen = rng.integers(images.shape[1], size=BATCH)
         batch = images[:, chosen], labels[:, chosen]  # [8, 16, 64] and [8, 16]
-        state, losses = step(state, workers.shard(batch))
+        losses = step(model, optimizer, workers.shard(batch))
         loss = workers.gather(losses).mean()  # waits for the step
         if i % 100 == 0:
             print(f"step {i}: mean loss {loss:.3f}")
 
-    accuracy, distance = workers.gather(workers.spmd(test_accuracy)(state))
+    evaluate = workers.spmd(test_accuracy, in_place=False)  # overwrites only its copy
+    accuracy, distance = workers.gather(evaluate(model, optimizer))
     print(f"test accuracy {accuracy[0]:.3f}, consensus distance {distance[0]:.2g}")
     return float(accuracy[0])
 

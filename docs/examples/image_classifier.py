@@ -86,12 +86,11 @@ def loss_fn(model, images, labels):
     return optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean()
 
 
-def train_step(state, images, labels):
+def train_step(model, optimizer, images, labels):
     """Trains one worker on one batch: an ordinary nnx step."""
-    model, optimizer = state
     loss, grads = nnx.value_and_grad(loss_fn)(model, images, labels)
     optimizer.update(model, grads)
-    return (model, optimizer), dj.average(loss)
+    return dj.average(loss)
 
 
 def create(workers):
@@ -102,13 +101,12 @@ def create(workers):
     return workers.replicate((model, nnx.Optimizer(model, tx, wrt=nnx.Param)))
 
 
-def test_accuracy(state, train_images, images, labels):
+def test_accuracy(model, optimizer, train_images, images, labels):
     """Evaluates the workers' common model, each worker on its part of the test set.
 
     Returns:
       The accuracy with re-estimated batch statistics, and with the running ones.
     """
-    model, optimizer = state
     params = nnx.state(model, nnx.Param)
     nnx.update(model, dj.eval_params(optimizer.opt_state, params))
 
@@ -128,14 +126,14 @@ def main() -> float:
     """Trains, prints and returns the test accuracy."""
     (images, labels), test = load_digits()
     workers = dj.Workers(NUM_WORKERS)  # on the available devices
-    state = create(workers)
-    step = workers.spmd(train_step, donate_argnums=0)
+    model, optimizer = create(workers)
+    step = workers.spmd(train_step, donate_argnums=(0, 1), in_place=True)
     for epoch in range(1, EPOCHS + 1):
         for batch in batches(images, labels, seed=epoch):
-            state, loss = step(state, *workers.shard(batch))
+            loss = step(model, optimizer, *workers.shard(batch))
         print(f"epoch {epoch}: loss {workers.gather(loss)[0]:.3f}")
-    evaluate = workers.spmd(test_accuracy)
-    result = evaluate(state, *workers.shard((images, *test)))
+    evaluate = workers.spmd(test_accuracy, in_place=False)  # overwrites only its copy
+    result = evaluate(model, optimizer, *workers.shard((images, *test)))
     accuracy, running = (values[0] for values in workers.gather(result))
     print(f"test accuracy {accuracy:.3f}; with running statistics {running:.3f}")
     return float(accuracy)

@@ -104,23 +104,22 @@ def loss_fn(model, windows):
     return optax.softmax_cross_entropy_with_integer_labels(logits, targets).mean()
 
 
-def train_step(state, windows, tx):
-    """Trains one worker on one micro-batch."""
-    model, opt_state = state
+def train_step(model, opt_state, windows, tx):
+    """Trains one worker on one micro-batch. The model changes in place."""
     loss, grads = nnx.value_and_grad(loss_fn)(model, windows)
     params = nnx.state(model, nnx.Param)
     updates, opt_state = tx.update(grads, opt_state, params)
     nnx.update(model, optax.apply_updates(params, updates))
-    return (model, opt_state), loss
+    return opt_state, loss
 
 
-def update_ema(ema, state):
+def update_ema(ema, model):
     """Moves the average of this worker's past models toward its model.
 
     It sends nothing: only the evaluation averages over workers. The lower the learning
     rate ends, the less such an average gains.
     """
-    params = nnx.state(state[0], nnx.Param)
+    params = nnx.state(model, nnx.Param)
     return optax.incremental_update(params, ema, 1 - EMA_DECAY)
 
 
@@ -154,12 +153,11 @@ def create(workers):
     return (model, opt_state), ema, tx
 
 
-def test_loss(state, ema, windows):
+def test_loss(model, opt_state, ema, windows):
     """Returns the loss of the averaged past models, and of the last models' mean.
 
     Each worker evaluates its part of the test text.
     """
-    model, opt_state = state
     nnx.update(model, dj.eval_params(opt_state, nnx.state(model, nnx.Param)))
     last = dj.average(loss_fn(model, windows))
     nnx.update(model, dj.average(ema))
@@ -170,19 +168,22 @@ def main() -> float:
     """Trains, prints and returns the test loss in nats per character."""
     text, test_windows = load_text()
     workers = dj.Workers(NUM_WORKERS, inner={"fsdp": DEVICES})
-    state, ema, tx = create(workers)
-    micro_step = workers.spmd(partial(train_step, tx=tx), donate_argnums=0)
+    (model, opt_state), ema, tx = create(workers)
+    micro_step = workers.spmd(
+        partial(train_step, tx=tx), donate_argnums=(0, 1), in_place=True
+    )
     average = workers.spmd(update_ema, donate_argnums=0)
     # The devices of a worker share its batch, too.
     shard = partial(workers.shard, specs=jax.P("fsdp"))
     stream = batches(text)
     for step in range(1, STEPS + 1):
         for _ in range(ACCUMULATE):
-            state, loss = micro_step(state, shard(next(stream)))
-        ema = average(ema, state)
+            opt_state, loss = micro_step(model, opt_state, shard(next(stream)))
+        ema = average(ema, model)
         if step % (STEPS // 5) == 0:
             print(f"step {step}: loss {workers.gather(loss).mean():.3f}", flush=True)
-    losses = workers.spmd(test_loss)(state, ema, shard(test_windows))
+    evaluate = workers.spmd(test_loss, in_place=False)  # overwrites only its copy
+    losses = evaluate(model, opt_state, ema, shard(test_windows))
     averaged, last = (values[0] for values in workers.gather(losses))
     print(f"test loss {averaged:.3f}; without averaging {last:.3f}")
     return float(averaged)

@@ -106,18 +106,16 @@ def create(workers):
     return state, base, tx
 
 
-def train_step(state, images, labels, base):
+def train_step(adapters, optimizer, images, labels, base):
     """Trains the adapters of one worker on one batch."""
-    adapters, optimizer = state
-    model = nnx.merge(*base, adapters)
+    model = nnx.merge(*base, adapters)  # holds the very variables of `adapters`
     loss, grads = nnx.value_and_grad(loss_fn, argnums=ADAPTERS)(model, images, labels)
     optimizer.update(model, grads)
-    return (nnx.state(model, nnx.LoRAParam), optimizer), dj.average(loss)
+    return dj.average(loss)
 
 
-def test_accuracy(state, images, labels, base):
+def test_accuracy(adapters, optimizer, images, labels, base):
     """Evaluates the averaged adapters, each worker on its part of the test set."""
-    adapters, optimizer = state
     model = nnx.merge(*base, dj.eval_params(optimizer.opt_state, adapters))
     return dj.average(jnp.mean(model(images).argmax(-1) == labels))
 
@@ -127,7 +125,9 @@ def main() -> float:
     (images, labels), test = split_digits()
     workers = dj.Workers(NUM_WORKERS)
     state, base, tx = create(workers)
-    step = workers.spmd(train_step, donate_argnums=0, shared_argnames="base")
+    step = workers.spmd(
+        train_step, donate_argnums=(0, 1), in_place=True, shared_argnames="base"
+    )
     evaluate = workers.spmd(test_accuracy, shared_argnames="base")
     test = workers.shard(test)
 
@@ -137,17 +137,17 @@ def main() -> float:
         costs = dj.communication_costs(tx, params, axis_sizes=workers.sizes)
         print(f"{name}: {costs.bytes_per_step:,.0f} bytes sent per worker per step")
 
-    accuracy = workers.gather(evaluate(state, *test, base=base))[0]
+    accuracy = workers.gather(evaluate(*state, *test, base=base))[0]
     print(f"test accuracy before fine-tuning {accuracy:.3f}")
     rng = np.random.default_rng(0)
     for epoch in range(1, EPOCHS + 1):
         losses = []
         for batch in batches(rng, images, labels):
-            state, loss = step(state, *workers.shard(batch), base=base)
+            loss = step(*state, *workers.shard(batch), base=base)
             losses.append(workers.gather(loss)[0])
         if epoch % 5 == 0:
             print(f"epoch {epoch}: loss {np.mean(losses):.3f}")
-    accuracy = workers.gather(evaluate(state, *test, base=base))[0]
+    accuracy = workers.gather(evaluate(*state, *test, base=base))[0]
     print(f"test accuracy {accuracy:.3f}")
     return float(accuracy)
 

@@ -93,24 +93,22 @@ def create(workers):
     return workers.replicate((model, nnx.Optimizer(model, tx, wrt=nnx.Param)))
 
 
-def train_step(state, images, labels):
+def train_step(model, optimizer, images, labels):
     """Trains one worker on one batch."""
-    model, optimizer = state
     # Losses and gradients of single examples: a leading axis of size BATCH.
     of_each = nnx.vmap(nnx.value_and_grad(loss_fn), in_axes=(None, 0, 0))
     losses, grads = of_each(model, images, labels)
     optimizer.update(model, grads)
-    return (model, optimizer), dj.average(losses.mean())
+    return dj.average(losses.mean())
 
 
-def next_order(state):
+def next_order(optimizer):
     """Returns the order of this worker's next epoch."""
-    return dj.next_examples(state[1].opt_state, PER_WORKER)
+    return dj.next_examples(optimizer.opt_state, PER_WORKER)
 
 
-def test_accuracy(state, images, labels):
+def test_accuracy(model, optimizer, images, labels):
     """Evaluates the common model, each worker on its part of the test set."""
-    model, optimizer = state
     params = nnx.state(model, nnx.Param)
     nnx.update(model, dj.eval_params(optimizer.opt_state, params))
     return dj.average(jnp.mean(model(images).argmax(-1) == labels))
@@ -120,21 +118,21 @@ def main() -> float:
     """Trains, prints and returns the test accuracy."""
     records, test = load_digits()
     workers = dj.Workers(NUM_WORKERS)
-    state = create(workers)
-    step = workers.spmd(train_step, donate_argnums=0)
+    model, optimizer = create(workers)
+    step = workers.spmd(train_step, donate_argnums=(0, 1), in_place=True)
     read_order = workers.spmd(next_order)
     for epoch in range(1, EPOCHS + 1):
-        order = workers.gather(read_order(state))
+        order = workers.gather(read_order(optimizer))
         losses = []
         # Each process loads the records of its own workers.
         epoch_batches = batches(records, order, workers.local)
         for batch in dj.data.prefetch(epoch_batches, workers):
-            state, loss = step(state, *batch)
+            loss = step(model, optimizer, *batch)
             losses.append(workers.gather(loss)[0])
         if epoch % 5 == 0:
             print(f"epoch {epoch}: loss {np.mean(losses):.4f}")
-    evaluate = workers.spmd(test_accuracy)
-    accuracy = workers.gather(evaluate(state, *workers.shard(test)))[0]
+    evaluate = workers.spmd(test_accuracy, in_place=False)  # overwrites only its copy
+    accuracy = workers.gather(evaluate(model, optimizer, *workers.shard(test)))[0]
     print(f"test accuracy {accuracy:.3f}")
     return float(accuracy)
 

@@ -155,10 +155,10 @@ def steps():
     (images, labels), _ = example.load_digits()
     workers = dj.Workers(example.NUM_WORKERS)
     ours, theirs = example.create(workers), create()
-    our_step = workers.spmd(example.train_step, donate_argnums=0)
+    our_step = workers.spmd(example.train_step, (0, 1), in_place=True)
     their_step = compile_for_all(train_step, (STATE, WHOLE), donate_argnums=0)
     for _, batch in zip(range(3), example.batches(images, labels, 0), strict=False):
-        ours, our_loss = our_step(ours, *workers.shard(batch))
+        our_loss = our_step(*ours, *workers.shard(batch))
         theirs, their_loss = their_step(theirs, *place(batch, SPLIT))
         np.testing.assert_allclose(our_loss[0], their_loss, rtol=1e-5)
     (model, _), (x, residual, *_) = ours, theirs
@@ -169,15 +169,15 @@ def steps():
         strict=True,
     ):
         np.testing.assert_allclose(mine, other, rtol=0, atol=1e-5)
-    box = [ours, theirs]
     batch = workers.shard(batch), place(batch, SPLIT)
 
     def our_one():
-        box[0], loss = our_step(box[0], *batch[0])
+        loss = our_step(*ours, *batch[0])
         jax.block_until_ready(loss)
 
     def their_one():
-        box[1], loss = their_step(box[1], *batch[1])
+        nonlocal theirs
+        theirs, loss = their_step(theirs, *batch[1])
         jax.block_until_ready(loss)
 
     return our_one, their_one

@@ -140,7 +140,7 @@ def steps() -> tuple[Callable[[], None], Callable[[], None]]:
     workers = dj.Workers(example.NUM_WORKERS)
     ours, base, _ = example.create(workers)
     our_step = workers.spmd(
-        example.train_step, donate_argnums=0, shared_argnames="base"
+        example.train_step, (0, 1), in_place=True, shared_argnames="base"
     )
     theirs, their_base = create()
     programs = compile_steps()
@@ -148,8 +148,7 @@ def steps() -> tuple[Callable[[], None], Callable[[], None]]:
     count = 0
 
     def our_one():
-        nonlocal ours
-        ours, loss = our_step(ours, *batches[0], base)
+        loss = our_step(*ours, *batches[0], base)
         jax.block_until_ready(loss)
 
     def their_one():
