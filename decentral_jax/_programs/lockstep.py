@@ -79,7 +79,7 @@ def _join(origins: Iterable[_Origin], counting: bool = True) -> _Origin:
 
 def check_lockstep(
     program: Any, num_own: int, paths: Sequence[Any], sizes: Mapping[str, int]
-) -> None:
+) -> list[bool]:
     """Checks that no worker's own data decides which collectives it runs.
 
     Raises a `ValueError` also if the `value` (loss) that an optimizer reads depends on
@@ -91,6 +91,9 @@ def check_lockstep(
 
     The first `num_own` arguments of the program are the worker's own. `paths` are the
     places of the results in their tree, and `sizes` those of the bound axes, by name.
+
+    Returns for each result whether it depends on what belongs to one worker, which here
+    includes its counters.
     """
     # Every integer scalar is a counter, identified by its position. Arrays of integers
     # are data, such as tokens.
@@ -115,6 +118,8 @@ def check_lockstep(
                 "it from advancing: this worker would then communicate in the wrong "
                 f"step, or wait forever. {REMEDY}"
             )
+    own = frozenset(range(num_own) if axes else ())
+    return [bool(origin.varies or origin.counters & own) for origin in results]
 
 
 def _is_counter(x: Any) -> bool:

@@ -97,10 +97,12 @@ class Arguments:
 
         def place(x):
             if isinstance(x, np.ndarray) and not sharding.is_fully_addressable:
+                axes = tuple(filter(None, self.layout.spec))
                 raise ValueError(
                     "in several processes, batches must be arrays that span them, got "
                     "a NumPy array, which may differ: pass "
-                    "jax.make_array_from_process_local_data(workers.sharding, batch)."
+                    "jax.make_array_from_process_local_data(jax.NamedSharding("
+                    f"workers.mesh, jax.P({axes!r})), batch)."
                 )
             if isinstance(x, Tracer) or not isinstance(x, jax.Array):
                 return x

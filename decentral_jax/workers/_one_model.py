@@ -23,10 +23,16 @@ def one_model(opt_state: Any, params: Any, axis_name: AxisName) -> Any:
             f"params must be the model that the optimizer updates, got a "
             f"{type(model).__name__} without variables of wrt={opt_state.wrt}."
         )
-    # Frozen parameters are equal on all workers, or belong to one.
-    others = nnx.state(model, nnx.Not(nnx.Any(nnx.Param, opt_state.wrt)))
-    mean = eval_params(opt_state.opt_state, trained, axis_name)
-    nnx.update(model, mean, averaged(others, axis_name))
+    # The other parameters are frozen, or another optimizer trains them.
+    rest = nnx.Not(opt_state.wrt)
+    params, others = nnx.state(model, nnx.All(rest, nnx.Param), rest)
+    may_be_frozen = [True] * len(jax.tree.leaves(params))
+    nnx.update(
+        model,
+        eval_params(opt_state.opt_state, trained, axis_name),
+        averaged(params, axis_name, may_be_frozen),
+        averaged(others, axis_name),
+    )
     return model
 
 

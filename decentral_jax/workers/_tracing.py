@@ -8,7 +8,7 @@ import jax
 from jax.extend.core import jaxpr_as_fun
 
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._programs.lockstep import _Origin, _Origins, check_lockstep
+from decentral_jax._programs.lockstep import check_lockstep
 from decentral_jax.workers._arguments import Arguments
 from decentral_jax.workers._default_changes import staying_by_default
 from decentral_jax.workers._in_place import Changes, InPlace
@@ -59,14 +59,12 @@ def trace_one_worker(
     closed = jax.make_jaxpr(flat)(*leaves)
     names, tree = found
     num_own = len(jax.tree.leaves(own))
-    axes = arguments.layout.bound_axes
     numbered = tree.unflatten(range(tree.num_leaves))
     paths = [path for path, _ in jax.tree.leaves_with_path(numbered)]
-    check_lockstep(closed, num_own, paths, axes)
-    if isinstance(numbered, InPlace) and numbered.shared:
-        varying = varying_results(closed, num_own, axes)
+    is_own = check_lockstep(closed, num_own, paths, arguments.layout.bound_axes)
+    if isinstance(numbered, InPlace):
         for number, positions in numbered.shared.items():
-            if any(varying[i] for i in jax.tree.leaves(positions)):
+            if any(is_own[i] for i in jax.tree.leaves(positions)):
                 raise ValueError(
                     f"{names[number]} is shared by all workers, but each one changes "
                     "it with its own data: pass workers.replicate of it, and leave it "
@@ -74,11 +72,3 @@ def trace_one_worker(
                     "workers, from dj.average."
                 )
     return OneWorker(closed, tree)
-
-
-def varying_results(program: Any, num_own: int, sizes: Mapping[str, int]) -> list[bool]:
-    axes = frozenset(name for name, size in sizes.items() if size > 1)
-    num_shared = len(program.jaxpr.invars) - num_own
-    origins = [_Origin(axes)] * num_own + [_Origin()] * num_shared
-    results, _ = _Origins(axes)(program, origins)
-    return [bool(origin.varies) for origin in results]

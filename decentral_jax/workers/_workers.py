@@ -267,7 +267,8 @@ class Workers:
 
         The program's own functions for evaluation, sampling, and files accept it. Its
         parameters are those of `dj.eval_params`. Other floating-point arrays, such as
-        batch statistics, are averaged. Integers and PRNG keys are the first worker's.
+        batch statistics and what a second optimizer trains, are averaged; frozen ones
+        keep their bits. Integers and PRNG keys are the first worker's.
 
         Args:
           opt_state: The optimizer's state; or an `nnx.Optimizer`; or a whole

@@ -1,0 +1,331 @@
+"""Each remedy that an error of `dj.Workers` names works when it is followed."""
+
+import ast
+import functools
+import re
+import sys
+import textwrap
+import types
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+from flax.training.train_state import TrainState
+
+import decentral_jax as dj
+from decentral_jax import launch
+from decentral_jax.workers._layout import chosen
+
+pytestmark = pytest.mark.usefixtures("standard_promotion")
+
+# By words of a message: a function that yields a wrong call, receives the message, and
+# then follows each of its remedies.
+CASES = {}
+
+
+def refusal(words):
+    return lambda case: CASES.setdefault(words, case)
+
+
+@functools.cache
+def four():
+    return dj.Workers(4, jax.devices()[:2])
+
+
+def linear():
+    return nnx.Linear(2, 2, rngs=nnx.Rngs(0))
+
+
+def pair():
+    model = linear()
+    optimizer = nnx.Optimizer(model, dj.local_sgd(0.1, period=2), wrt=nnx.Param)
+    return four().replicate((model, optimizer))
+
+
+def total(batch):
+    return batch.sum()
+
+
+@refusal("wrap it in a def")
+def _():
+    yield lambda: four().spmd(max, static_argnames="a")
+
+    def larger(x, a, b):
+        return x + max(a, b)
+
+    assert four().spmd(larger, static_argnames=("a", "b"))(jnp.zeros(4), 1, 2)[0] == 2
+
+
+@refusal("pass names from")
+def _():
+    message = yield lambda: four().spmd(total, batch_argnames="x")
+    names = ast.literal_eval(re.search(r"\[.*\]", message)[0])
+    assert four().spmd(total, batch_argnames=names)(np.ones(8))[0] == 2
+
+
+@refusal("name each parameter once")
+def _():
+    yield lambda: four().spmd(total, batch_argnames="batch", shared_argnames="batch")
+    assert four().spmd(total, shared_argnames="batch")(np.ones(8))[0] == 8
+
+
+@refusal("pass strings")
+def _():
+    yield lambda: four().spmd(total, batch_argnames=[0])
+    assert four().spmd(total, batch_argnames=["batch"])(np.ones(8))[0] == 2
+
+
+@refusal("leave out the last, smaller batch")
+def _():
+    step = four().spmd(total, batch_argnames="batch")
+    yield lambda: step(jnp.ones(7))
+    assert step(jnp.ones(8))[0] == 2
+    assert four().spmd(total, shared_argnames="batch")(jnp.ones(7))[0] == 7
+
+
+@refusal("does not divide evenly")
+def _():
+    for inner, shape in (None, 12), ({"fsdp": 2}, 6), (None, {"hub": 3, "worker": 6}):
+        message = yield functools.partial(dj.Workers, shape, inner=inner)
+        devices = eval(re.search(r"devices=(\S+),", message)[1])
+        assert dj.Workers(shape, devices, inner=inner).num_devices == len(devices)
+        assert dj.Workers(16, inner=inner).num_devices == 8
+
+
+@refusal("create more workers")
+def _():
+    devices = [types.SimpleNamespace(process_index=i) for i in range(3)]
+    yield lambda: chosen(devices, 2, {})
+    assert chosen(devices, 3, {}) == devices
+    assert chosen(devices[:2], 2, {}) == devices[:2]  # fewer processes, or devices
+
+
+@refusal("must hold at least one device")
+def _():
+    yield lambda: dj.Workers(2, [])
+    assert dj.Workers(2, jax.devices()[:1]).num_devices == 1
+
+
+@refusal("pass smaller sizes, or more devices")
+def _():
+    yield lambda: dj.Workers(2, jax.devices()[:2], inner={"fsdp": 4})
+    assert dj.Workers(2, jax.devices()[:2], inner={"fsdp": 2}).num_devices == 2
+    assert dj.Workers(2, jax.devices()[:4], inner={"fsdp": 4}).num_devices == 4
+
+
+@refusal("as shape, and leave out axis_name")
+def _():
+    yield lambda: dj.Workers(4, axis_name=("hub", "worker"))
+    workers = dj.Workers({"hub": 2, "worker": 2})
+    assert workers.axis_name == ("hub", "worker")
+
+
+@refusal("shape must name an axis")
+def _():
+    yield lambda: dj.Workers({})
+    assert dj.Workers({"workers": 8}).num_workers == 8
+
+
+@refusal("which names its axes: leave it out")
+def _():
+    yield lambda: dj.Workers({"hub": 2}, axis_name="batch")
+    assert dj.Workers({"hub": 2}).axis_name == ("hub",)
+
+
+@refusal("must name axes of the mesh")
+def _():
+    mesh = jax.make_mesh((8,), ("data",))
+    message = yield lambda: dj.Workers(mesh)
+    names = ast.literal_eval(re.search(r"has (\(.*\))", message)[1])
+    assert dj.Workers(mesh, axis_name=names).num_workers == 8
+
+
+@refusal("which has its devices and axes: leave them out")
+def _():
+    mesh = jax.make_mesh((8,), ("workers",))
+    yield lambda: dj.Workers(mesh, inner={"fsdp": 2})
+    assert dj.Workers(mesh).num_workers == 8
+
+
+@refusal("build it for")
+def _():
+    yield lambda: dj.Workers(4, topology=dj.topology.ring(8))
+    assert dj.Workers(4, topology=dj.topology.ring(4)).shape == dj.Workers(4).shape
+
+
+@refusal("fn must be a function")
+def _():
+    yield lambda: four().spmd("total")
+    assert four().spmd(total)(np.ones((4, 2)))[0] == 2
+
+
+@refusal("pass True to keep all changes")
+def _():
+    def reset(model):
+        model.kernel[...] *= 0
+
+    yield lambda: four().spmd(reset, in_place="yes")
+    model, _ = pair()
+    four().spmd(reset, in_place=True)(model)
+    assert not model.kernel[...].any()
+
+
+@refusal("pass, for example, dj.Workers(8)")
+def _():
+    yield lambda: dj.data.Loader(np.ones(16), 8, 2)
+    assert next(iter(dj.data.Loader(np.ones(16), dj.Workers(8), 2))).shape == (8, 2)
+
+
+@refusal("must be the model that the optimizer updates")
+def _():
+    model, optimizer = pair()
+    yield lambda: four().model(optimizer, nnx.Dropout(0.5))
+    assert four().model(optimizer, model).bias.shape == (2,)
+
+
+@refusal("call workers.model(opt_state, params)")
+def _():
+    model, optimizer = pair()
+    yield lambda: four().model(optimizer)
+    assert four().model(optimizer, model).bias.shape == (2,)
+    params = nnx.state(model, nnx.Param)
+    assert four().model(optimizer.opt_state, params)["bias"].shape == (2,)
+    state = TrainState.create(apply_fn=None, params={"w": np.ones(2)}, tx=optax.sgd(1))
+    assert four().model(four().replicate(state)).params["w"].shape == (2,)
+
+
+@refusal("but each one changes it with its own data")
+def _():
+    def count(metric, x, mean=False):
+        metric.update(values=dj.average(x) if mean else x)
+
+    x, metric = jnp.arange(4.0), nnx.metrics.Average()
+    spmd = functools.partial(four().spmd, count, in_place=True, static_argnames="mean")
+    yield lambda: spmd(shared_argnames="metric")(metric, x)
+    yield lambda: spmd(shared_argnames="metric")(metric, x.astype(int))
+    copies = four().replicate(metric)
+    spmd()(copies, x)
+    np.testing.assert_array_equal(copies.compute(), x)
+    spmd(shared_argnames="metric")(metric, x, mean=True)
+    assert metric.compute() == 1.5
+
+
+class Noise(nnx.Module):
+    def __init__(self, rngs):
+        self.rngs = rngs
+
+
+@refusal("would become two")
+def _():
+    actor = nnx.Sequential(linear(), linear())
+    critic = nnx.Sequential(actor.layers[0], linear())
+    yield lambda: four().replicate((actor, critic))
+    graphdef, state = nnx.split((actor, critic))
+
+    def step(state):
+        actor, critic = nnx.merge(graphdef, state)
+        actor.layers[0].bias[...] += 1
+        return critic.layers[0].bias[0]
+
+    step, state = four().spmd(step, in_place=True), four().replicate(state)
+    assert [step(state)[0] for _ in range(2)] == [1, 2]
+    four().replicate((actor, nnx.clone(critic)))
+
+    rngs = nnx.Rngs(0)
+    yield lambda: four().replicate((Noise(rngs), Noise(rngs)))
+    four().replicate((Noise(rngs.fork()), Noise(rngs.fork())))
+
+    model, ema = four().replicate((actor, nnx.EMA(actor, 0.5)))
+    step = four().spmd(lambda ema, averaged: averaged(jnp.ones(2)), in_place=True)
+    yield lambda: step(ema, ema.apply_to(model))
+    step = four().spmd(lambda e, m: e.apply_to(m)(jnp.ones(2)), in_place=True)
+    np.testing.assert_allclose(step(ema, model)[0], actor(jnp.ones(2)), rtol=1e-6)
+
+
+@refusal("must have the leading axes")
+def _():
+    step, key, model = four().spmd(lambda x: x), jax.random.key(0), jnp.ones(3)
+    shared = four().spmd(lambda x: x, shared_argnames="x")
+    assert "its own key" in (yield lambda: step(key))
+    assert step(four().shard(jax.random.split(key, 4))).shape == shared(key).shape
+    assert "static_argnames if it is a flag" in (yield lambda: step(True))
+    assert four().spmd(lambda x: 1 if x else 0, static_argnames="x")(True)[0] == 1
+    assert shared(True).shape == (4,)
+    assert "to the front" in (yield lambda: step(jnp.ones((3, 4))))
+    assert step(jnp.ones((3, 4)).T).shape == (4, 3)
+    assert "batch_argnames" in (yield lambda: step(model))
+    assert step(four().replicate(model)).shape == (4, 3)
+    assert step(next(iter(dj.data.Loader(np.ones(8), four(), 2)))).shape == (4, 2)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("words", CASES)
+def test_remedies_work(words):
+    case = CASES[words]()
+    wrong = next(case)
+    while wrong:
+        with pytest.raises((TypeError, ValueError), match=re.escape(words)) as raised:
+            wrong()
+        try:
+            wrong = case.send(str(raised.value))
+        except StopIteration:
+            wrong = None
+
+
+IN_TWO_PROCESSES = {
+    "which may differ: pass": """
+        for shape in 4, 8, {"hub": 1, "worker": 4}, {"hub": 2, "worker": 2}:
+            workers = dj.Workers(shape)
+            step = workers.spmd(lambda batch: batch, batch_argnames="batch")
+            whole = np.arange(24.0).reshape(8, 3)
+            batch = np.split(whole, 2)[jax.process_index()]
+            remedy = refusal(lambda: step(batch)).partition(": pass ")[2]
+            found = workers.gather(step(eval(remedy.removesuffix("."))))
+            assert (found.reshape(8, 3) == whole).all()
+        """,
+    "in another order": """
+        def on(order):
+            devices = np.array(jax.devices())[order]
+            return dj.Workers(jax.sharding.Mesh(devices, ("workers",)))
+
+        refusal(lambda: on([0, 2, 1, 3]).local)
+        assert len(on([0, 1, 2, 3]).local) == 2
+        """,
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", IN_TWO_PROCESSES)
+def test_remedies_work_in_two_processes(words, capfd):
+    start = f"""
+        import decentral_jax as dj, jax, numpy as np
+
+        def refusal(wrong):
+            try:
+                wrong()
+            except ValueError as error:
+                assert {words!r} in str(error), error
+                return str(error)
+            raise AssertionError("no error")
+
+        dj.initialize()
+        """
+    program = textwrap.dedent(start) + textwrap.dedent(IN_TWO_PROCESSES[words])
+    code = launch.run([sys.executable, "-c", program], processes=2, devices=2)
+    assert code == 0, capfd.readouterr().err[-3000:]
+
+
+def test_each_error_has_a_case():
+    known = [*CASES, *IN_TWO_PROCESSES]
+    for file in Path(dj.__file__).with_name("workers").glob("*.py"):
+        for node in ast.walk(ast.parse(file.read_text("utf-8"))):
+            if isinstance(node, ast.Raise) and node.exc:
+                parts = (x for x in ast.walk(node) if isinstance(x, ast.Constant))
+                text = "".join(str(part.value) for part in parts)
+                # Messages of a few characters come from other folders.
+                is_known = len(text) < 10 or any(words in text for words in known)
+                assert is_known, f"{file.name}:{node.lineno}"
