@@ -252,11 +252,11 @@ def check_arrays(name: str, tree: Any) -> None:
 
 
 def check_unmasked(name: str, value: Any, place: str = "the top") -> None:
-    """Checks that a value is not a masked array of NumPy.
+    """Checks that a value is not a masked array of NumPy that hides entries.
 
     Conversions drop the mask, so that the hidden values would be used.
     """
-    if isinstance(value, np.ma.MaskedArray):
+    if isinstance(value, np.ma.MaskedArray) and np.count_nonzero(value.mask):
         raise ValueError(
             f"{name} must not hold masked arrays, whose hidden values would be used, "
             f"got one at {place}: fill in the missing entries, as in x.filled(0), or "

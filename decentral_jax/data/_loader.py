@@ -37,7 +37,8 @@ class Loader(Iterator[PyTree]):
       seed: Seed of the order, which differs in each pass. If None, workers read their
         shards in order, and skip the same last examples in each pass.
       epochs: Number of epochs after which the iterator ends, by default never. A
-        further `for` loop over an iterator that has ended is an error.
+        further `for` loop over an iterator that has ended is empty, and logs a
+        warning.
 
     Attributes:
       batches_per_epoch: Number of batches in an epoch: one pass over the largest shard.
@@ -90,18 +91,22 @@ class Loader(Iterator[PyTree]):
             )
         self.batches_per_epoch = max(self._passes)
         self._batches = 0  # returned so far
-        self._reads = False  # whether this process has read any of them
+        # Whether to warn of a loop after the end: once, and only if this process has
+        # read batches. A finished run that is started again reads none.
+        self._warns = False
         # The latest pass of each worker in this process, and its order.
         self._orders: dict[int, tuple[int, np.ndarray]] = {}
 
     def __iter__(self) -> Self:
-        """Returns the loader, which continues where it is, unless it has ended."""
-        if self._reads and self._has_ended():
-            raise ValueError(
-                f"the loader has ended after epochs={self._epochs}, and another loop "
-                "over it would not train: pass the number of all epochs to Loader, or "
-                "leave it out, and take the batches of each epoch with "
-                "itertools.islice(loader, loader.batches_per_epoch)."
+        """Returns the loader, which continues where it is."""
+        if self._warns and self._has_ended():
+            self._warns = False
+            logger.warning(
+                "the loader has ended after epochs=%d, so that another loop over it "
+                "does not train. If it should, pass the number of all epochs to "
+                "Loader, or leave it out, and take the batches of each epoch with "
+                "itertools.islice(loader, loader.batches_per_epoch).",
+                self._epochs,
             )
         return self
 
@@ -121,7 +126,7 @@ class Loader(Iterator[PyTree]):
         rows = rows.reshape(*local.shape, self._batch_size)
         batch = jax.tree.map(lambda x: x[rows], self._data)
         self._batches += 1
-        self._reads = True
+        self._warns = True
         return batch
 
     def get_state(self) -> dict[str, Any]:
@@ -173,7 +178,8 @@ class Loader(Iterator[PyTree]):
                 state["workers"],
                 own["workers"],
             )
-        self._batches, self._reads = batches, False
+        self._batches = batches
+        self._warns = False
 
     def _rows(self, worker: int) -> np.ndarray:
         """Returns the numbers of the examples in a worker's next batch."""

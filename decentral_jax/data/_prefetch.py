@@ -1,12 +1,15 @@
 """Transfers of batches to the workers' devices ahead of time."""
 
 import collections
+import logging
 from collections.abc import Iterable, Iterator
 from typing import Any, Self
 
 from decentral_jax._core.checks import check_int
 from decentral_jax._core.numbers import PyTree
 from decentral_jax.workers._workers import Workers, check_workers
+
+logger = logging.getLogger(__package__)
 
 
 class Prefetcher(Iterator[PyTree]):
@@ -20,14 +23,18 @@ class Prefetcher(Iterator[PyTree]):
         self._ahead: collections.deque[tuple[PyTree, Any]] = collections.deque()
         self._position = getattr(self._iterator, "get_state", lambda: None)
         self._state = self._position()
-        self._reads, self._has_ended = False, False
+        self._has_ended = False
+        # Whether to warn of a loop after the end: once, and only after some batches.
+        self._warns = False
 
     def __iter__(self) -> Self:
-        """Returns the iterator, which continues where it is, unless it has ended."""
-        if self._reads and self._has_ended and not self._ahead:
-            raise ValueError(
-                "the batches have ended, and another loop over them would not train: "
-                "call prefetch again in each epoch, or pass the batches of all epochs."
+        """Returns the iterator, which continues where it is."""
+        if self._warns and self._has_ended and not self._ahead:
+            self._warns = False
+            logger.warning(
+                "the batches have ended, so that another loop over them does not "
+                "train. If it should, call prefetch with new batches in each epoch, or "
+                "pass the batches of all epochs."
             )
         return self
 
@@ -44,7 +51,7 @@ class Prefetcher(Iterator[PyTree]):
         if not self._ahead:
             raise StopIteration
         batch, self._state = self._ahead.popleft()
-        self._reads = True
+        self._warns = True
         return batch
 
     def get_state(self) -> PyTree:
@@ -62,7 +69,7 @@ class Prefetcher(Iterator[PyTree]):
         self._iterator.set_state(state)
         self._ahead.clear()
         self._state = state
-        self._reads, self._has_ended = False, False
+        self._warns = self._has_ended = False
 
     def _check_state(self) -> None:
         if not hasattr(self._iterator, "get_state"):

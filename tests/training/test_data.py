@@ -1,7 +1,9 @@
 """Loaders: shards, order, exact resumption, several processes, Grain."""
 
 import importlib.util
+import itertools
 import json
+import re
 import sys
 from pathlib import Path
 
@@ -46,16 +48,42 @@ def test_each_worker_reads_its_own_shard(workers, seed):
 
 
 @pytest.mark.parametrize("ahead", [False, True])
-def test_a_second_loop_does_not_train_in_silence(workers, ahead):
+def test_a_second_loop_does_not_train_in_silence(workers, ahead, caplog):
     """As in `for epoch in range(3): for batch in loader`."""
     loader = Loader(np.arange(24), workers, 3, epochs=1)
     batches = prefetch(loader, workers) if ahead else loader
     assert len(list(batches)) == 2
-    with pytest.raises(ValueError, match=r"would not train: .* epochs"):
-        list(batches)
+    assert not caplog.records
+    assert not list(batches) + list(batches)
+    (warning,) = caplog.messages
+    assert re.search(r"does not train\. .* epochs", warning)
     # A run that has ended does nothing if it is started again.
     batches.set_state(batches.get_state())
     assert not list(batches)
+    assert len(caplog.records) == 1
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("ahead", [False, True])
+def test_a_loop_may_take_the_batches_in_chunks(workers, ahead):
+    loader = Loader(np.arange(60), workers, 3, epochs=1)
+    batches = prefetch(loader, workers) if ahead else loader
+    chunks = [list(itertools.islice(batches, 2)) for _ in range(4)]
+    assert list(map(len, chunks)) == [2, 2, 1, 0]
+
+
+def test_masks_that_hide_nothing_are_accepted(workers):
+    for plain in np.arange(24.0), np.zeros(24, "f4,i4"):
+        expected = next(Loader(plain, workers, 2))
+        for mask in np.ma.nomask, False:
+            found = next(Loader(np.ma.array(plain, mask=mask), workers, 2))
+            assert type(found) is np.ndarray
+            np.testing.assert_array_equal(found, expected)
+    shards = np.ma.masked_invalid(np.arange(24).reshape(N, -1))
+    Loader(np.arange(24), workers, 2, shards=shards)
+    dj.topology.from_matrix(np.ma.masked_invalid(np.full((2, 2), 0.5)))
+    values = np.ma.masked_invalid(np.arange(N, dtype=np.float32))
+    np.testing.assert_array_equal(workers.shard(values), np.arange(N))
 
 
 @pytest.mark.parametrize(
