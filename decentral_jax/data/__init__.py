@@ -7,7 +7,8 @@ be replaced by another one.
 from decentral_jax._core.wording import suggest_names
 from decentral_jax.data._loader import Loader, split
 from decentral_jax.data._prefetch import Prefetcher, prefetch
+from decentral_jax.data._text import read_text
 
-__all__ = ["Loader", "Prefetcher", "prefetch", "split"]
+__all__ = ["Loader", "Prefetcher", "prefetch", "read_text", "split"]
 
 suggest_names(__name__)

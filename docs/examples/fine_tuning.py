@@ -93,7 +93,7 @@ def find_model(name: str) -> Path:
 
 def load_model(folder: Path) -> GPT2:
     """Loads a model in the format of Transformers."""
-    config = json.loads((folder / "config.json").read_text())
+    config = json.loads(dj.data.read_text(folder / "config.json"))
     if config["model_type"] != "gpt2":
         raise SystemExit(f"{folder} must hold a GPT-2, not a {config['model_type']}.")
     weights = load_file(folder / "model.safetensors")
@@ -134,6 +134,12 @@ def load_windows(text: str, folder: Path) -> tuple[np.ndarray, np.ndarray]:
     """Returns windows of tokens `[n, 65]` to train on, and the last ones to test on."""
     tokens = Tokenizer.from_file(str(folder / "tokenizer.json")).encode(text).ids
     windows = len(tokens) // (LENGTH + 1)
+    needed = TEST_WINDOWS + NUM_WORKERS * BATCH  # to test on, and for one step
+    if windows < needed:
+        raise SystemExit(
+            f"the text has {len(tokens):,} tokens, but training and testing need at "
+            f"least {needed * (LENGTH + 1):,}: pass a longer one."
+        )
     tokens = np.array(tokens[: windows * (LENGTH + 1)], np.int32)
     train, test = np.split(tokens.reshape(windows, -1), [-TEST_WINDOWS])
     return train, test
@@ -198,8 +204,13 @@ def main(arguments: list[str] | None = None) -> float:
     parser.add_argument("--save", type=Path, default="fine_tuned", help="new folder")
     options = parser.parse_args(arguments)
 
+    text = "".join(topics.values())
+    if options.text:
+        try:
+            text = dj.data.read_text(options.text)
+        except (OSError, ValueError) as error:
+            raise SystemExit(f"--text: {error}") from None
     source = find_model(options.model)
-    text = options.text.read_text() if options.text else "".join(topics.values())
     windows, test_windows = load_windows(text, source)
     model = load_model(source)
     print(f"test loss before training {test_loss(model, test_windows):.3f}")

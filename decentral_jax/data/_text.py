@@ -1,0 +1,31 @@
+"""Text to train on, from files as people and editors save them."""
+
+import os
+
+from decentral_jax._core.bounded_json import GIB, LimitError, read_bytes
+from decentral_jax._core.text_files import decode
+
+MAX_TEXT_BYTES = 4 * GIB
+
+
+def read_text(path: str | os.PathLike) -> str:
+    r"""Returns the text of a file in UTF-8, UTF-16, or UTF-32, on any system the same.
+
+    The text has no byte-order mark, and its lines end with `"\n"`.
+
+    Raises:
+      ValueError: If the file has another encoding, or is too large.
+
+    Example:
+      >>> import decentral_jax as dj, pathlib, tempfile
+      >>> path = pathlib.Path(tempfile.mkdtemp()) / "text.txt"
+      >>> _ = path.write_bytes("one\r\ntwo".encode("utf-16"))
+      >>> dj.data.read_text(path)
+      'one\ntwo'
+    """
+    try:
+        return decode(read_bytes(os.path.expanduser(path), MAX_TEXT_BYTES))
+    except LimitError as error:
+        raise ValueError(f"{path} cannot be read: {error}. Split the file.") from error
+    except ValueError as error:
+        raise ValueError(f"{path} cannot be read: {error}.") from error
