@@ -1,18 +1,23 @@
-"""Reads text files as people, editors, and spreadsheets save them."""
+"""Reads text files as editors and spreadsheets save them, and writes CSV for those."""
 
 import csv
 import io
 import json
 import re
+from collections.abc import Iterable
 
 # Numbers with decimal points, and with decimal commas. 12 and 1,234 may be either.
 _NUMBERS = [
     re.compile(
         rf"[+-]?([1-9]\d{{0,2}}([{other}\s]\d{{3}})+({mark}\d+)?"
-        rf"|\d*{mark}?\d+([eE][+-]?\d+)?)"
+        rf"|(\d*{mark})?\d+([eE][+-]?\d+)?)"
     )
     for mark, other in ((r"\.", ","), (",", "."))
 ]
+# The beginning of a cell that spreadsheets compute, unless it is a number.
+_FORMULA = re.compile(r"\s*[=+\-@]")
+# The most characters in a cell that Python's `csv` reads.
+MAX_CELL_LENGTH = 2**17
 
 
 def decode(content: bytes) -> str:
@@ -87,3 +92,38 @@ def _with_decimal_points(rows: list[list[str]]) -> list[list[str]]:
     numbers, others = (with_comma, r"[.\s]") if only_comma else (with_point, r"[,\s]")
     plain = {cell: re.sub(others, "", cell).replace(",", ".") for cell in numbers}
     return [[plain.get(cell, cell) for cell in row] for row in rows]
+
+
+def csv_line(cells: Iterable[object]) -> str:
+    """Returns a line of a CSV file in which no text acts as a formula.
+
+    Raises:
+      ValueError: If a cell is too long to be read again.
+    """
+    cells = [as_text(cell) if isinstance(cell, str) else cell for cell in cells]
+    for cell in cells:
+        if isinstance(cell, str) and len(cell) > MAX_CELL_LENGTH:
+            raise ValueError(
+                f"the text that begins with {cell[:40]!r} is longer than the limit of "
+                f"{MAX_CELL_LENGTH:,} characters per cell: shorten it."
+            )
+    line = io.StringIO()
+    # With its default line end, the writer quotes cells with either character.
+    csv.writer(line).writerow(cells)
+    return line.getvalue().removesuffix("\r\n") + "\n"
+
+
+def as_text(cell: str) -> str:
+    """Puts an apostrophe before a cell that a spreadsheet would take for a formula."""
+    if not _FORMULA.match(cell):
+        return cell
+    try:
+        float(cell)
+    except ValueError:
+        return f"'{cell}"
+    return cell
+
+
+def without_apostrophe(cell: str) -> str:
+    """Inverts `as_text`."""
+    return cell[1:] if as_text(cell[1:]) == cell else cell

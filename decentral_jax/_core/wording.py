@@ -1,8 +1,9 @@
-"""Wording of messages: counted nouns, and hints for wrong names and arguments."""
+"""Wording of messages: counted nouns, quoted text, and hints for wrong names."""
 
 import difflib
 import functools
 import inspect
+import re
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
@@ -27,6 +28,22 @@ _REPLACED_ARGUMENTS = {
     "outer_momentum": _OUTER,
     "outer_rate": _OUTER,
 }
+
+# Characters that a terminal obeys, that reorder a line, or that cannot be encoded.
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+
+
+def printable(text: object) -> str:
+    """Returns text of others for a terminal, with control characters spelled out."""
+    return _CONTROL.sub(lambda found: ascii(found[0])[1:-1], str(text))
+
+
+def later_format(path: object, found: int, latest: int) -> str:
+    """Returns the message for a file whose format is newer than this version."""
+    return (
+        f"{path} has format {found}, and this version reads formats up to {latest}: a "
+        "later version of decentral_jax wrote it. Install that version."
+    )
 
 
 def counted(number: float, noun: str) -> str:

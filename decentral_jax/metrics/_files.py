@@ -3,18 +3,25 @@
 import contextlib
 import csv
 import io
-import json
 import locale
+import logging
 import os
-import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, Self
 
 import jax
 
+from decentral_jax._core import bounded_json
+from decentral_jax._core.bounded_json import GIB, MIB, LimitError
 from decentral_jax._core.checks import check_step
-from decentral_jax._core.text_files import decode, read_table
+from decentral_jax._core.text_files import as_text, csv_line, decode, read_table
+from decentral_jax._core.wording import printable
+
+logger = logging.getLogger(__package__)
+
+MAX_FILE_BYTES = 16 * GIB
+MAX_ROW_BYTES = 64 * MIB  # of JSON
 
 
 class Logger(Protocol):
@@ -74,17 +81,23 @@ class _RowFile(Logger):
         self._file = None
         if jax.process_index() != 0:
             return
-        content = self._path.read_bytes() if self._path.exists() else b""
-        if content and start is None:
+        self._size = self._path.stat().st_size if self._path.exists() else 0
+        if self._size and start is None:
             raise FileExistsError(
                 f"{self._path} exists: to continue it after a restored checkpoint, "
                 "pass its step as start, or start=0 to write the file anew; to keep "
                 "it, pass another path."
             )
-        if content:
+        if self._size:
             try:
+                content = bounded_json.read_bytes(self._path, MAX_FILE_BYTES)
                 # A power failure may have left zeros at the end.
                 kept = self._kept(_decode(content).rstrip("\0")).encode()
+            except LimitError as error:
+                raise ValueError(
+                    f"{self._path} cannot be continued, because {error}: pass another "
+                    "path."
+                ) from error
             except ValueError as error:
                 raise ValueError(
                     f"{self._path} does not hold rows of {type(self).__name__}, "
@@ -98,6 +111,7 @@ class _RowFile(Logger):
                     file.flush()
                     os.fsync(file.fileno())
                 partial.replace(self._path)
+                self._size = len(kept)
         self._path.parent.mkdir(parents=True, exist_ok=True)
         self._file = self._path.open("a", newline="", encoding="utf-8")
 
@@ -113,7 +127,8 @@ class _RowFile(Logger):
 
         Raises:
           ValueError: If the step is below that of an earlier row, a metric has the name
-            "step", or the file is closed; in `CSV`, if a metric is not in the header.
+            "step", the file is closed, or it would become too large to be continued; in
+            `CSV`, if a metric is not in the header.
         """
         step = check_step("step", step)
         if step < self._lowest:
@@ -126,9 +141,20 @@ class _RowFile(Logger):
         if "step" in numbers:
             raise ValueError('metrics must not hold the name "step": rename it.')
         self._lowest = step
-        if self._file is not None:
-            self._file.write(self._row({"step": step, **numbers}))
-            self._file.flush()
+        if self._file is None:
+            return
+        try:
+            row = self._row({"step": step, **numbers})
+            size = self._size + len(row.encode())
+            bounded_json.check_size(size, MAX_FILE_BYTES)
+        except LimitError as error:
+            raise ValueError(
+                f"{self._path} could not be continued with the row of step {step}, "
+                f"because {error}: log fewer metrics, or to another path."
+            ) from error
+        self._file.write(row)
+        self._file.flush()
+        self._size = size
 
     def close(self) -> None:
         if self._file is not None:
@@ -168,7 +194,9 @@ class JSONLines(_RowFile):
             if not line.strip():
                 continue
             try:
-                is_kept = json.loads(line)["step"] < self._lowest
+                is_kept = bounded_json.loads(line, MAX_ROW_BYTES)["step"] < self._lowest
+            except LimitError as error:
+                raise ValueError(f"line {number} cannot be read ({error})") from error
             except (ValueError, LookupError, TypeError) as error:
                 begin = '{"step": '
                 if number == len(lines) and line[: len(begin)] == begin[: len(line)]:
@@ -179,7 +207,7 @@ class JSONLines(_RowFile):
         return "".join(kept)
 
     def _row(self, row: dict[str, float]) -> str:
-        return json.dumps(row) + "\n"
+        return bounded_json.dumps(row, MAX_ROW_BYTES) + "\n"
 
 
 class CSV(_RowFile):
@@ -188,6 +216,9 @@ class CSV(_RowFile):
     The first call determines the columns: `step`, and its metrics. Metrics that a later
     call lacks leave an empty cell; metrics without a column are an error. In all else,
     including its arguments and errors, it is like `JSONLines`.
+
+    A name that begins with `=`, `+`, `-`, or `@` gets an apostrophe before it in the
+    header, because a spreadsheet would compute it as a formula.
 
     Example:
       >>> import tempfile, decentral_jax as dj
@@ -202,46 +233,81 @@ class CSV(_RowFile):
       20,0.3,
     """
 
-    _columns: Sequence[str] = ()
-    _lower_case = False  # whether letter case does not matter in names
+    _width = 0  # number of columns
+    _columns: Mapping[str, int] = {}  # their places, by the cells of the header
+    # In a file that continues, also by what is left of a name after an editor.
+    _edited_columns: Mapping[str, int] = {}
+    _lower_case = False  # whether an editor has changed the case of all names
 
     def _kept(self, text: str) -> str:
         if "step".startswith(text):
             return ""  # a crash left a part of the header
         header, *rows = read_table(text, "step")
         place = [name.lower() for name in header].index("step")
+        header = _with_spaces(header, text)
         if rows and not text.endswith("\n"):
             # An editor has removed the last line end, or a crash a part of the row.
             if len(rows[-1]) < len(header):
                 rows.pop()
             elif _step(rows[-1], place) < self._lowest:
-                warnings.warn(
-                    f"{self._path} has no line break after the row of step "
-                    f"{rows[-1][place]}: check that {rows[-1][-1]!r} is complete.",
-                    stacklevel=3,
+                logger.warning(
+                    "%s has no line break after the row of step %s: check that %r is "
+                    "complete.",
+                    self._path,
+                    rows[-1][place],
+                    rows[-1][-1],
                 )
         rows = [row for row in rows if _step(row, place) < self._lowest]
         if not rows:
             return ""
-        if header[place] != "step":  # an editor has changed the case of all names
+        if header[place].strip() != "step":
             self._lower_case = True
             header = [name.lower() for name in header]
-        self._columns = header
-        return "".join(map(_line, [header, *rows]))
+        self._width = len(header)
+        self._columns = {as_text(name): i for i, name in enumerate(header)}
+        self._edited_columns = {self._edited(name): i for i, name in enumerate(header)}
+        return "".join(map(csv_line, [header, *rows]))
+
+    def _edited(self, name: str) -> str:
+        """Returns a name without what editors and spreadsheets add or remove."""
+        name = " ".join(name.lstrip("'").split())
+        return name.lower() if self._lower_case else name
 
     def _row(self, row: dict[str, float]) -> str:
-        header = ""
-        if self._lower_case:
-            row = {name.lower(): value for name, value in row.items()}
-        if not self._columns:
-            self._columns = list(row)
-            header = _line(self._columns)
-        if new := [name for name in row if name not in self._columns]:
+        if not self._width:
+            lines = csv_line(row) + csv_line(row.values())
+            self._width = len(row)
+            self._columns = {as_text(str(name)): i for i, name in enumerate(row)}
+            return lines
+        values: dict[int, float] = {}
+        without_column = []
+        for key, value in row.items():
+            name = str(key)
+            place = self._columns.get(as_text(name))
+            if place is None:
+                place = self._edited_columns.get(self._edited(name))
+            if place is None or place in values:
+                without_column.append(printable(name))
+            else:
+                values[place] = value
+        if without_column:
             raise ValueError(
                 f"metrics must be among the columns of {self._path}, got "
-                f"{', '.join(new)}: log all in the first call, or use JSONLines."
+                f"{', '.join(without_column)}: log all in the first call, or use "
+                "JSONLines."
             )
-        return header + _line([row.get(name, "") for name in self._columns])
+        return csv_line(values.get(place, "") for place in range(self._width))
+
+
+def _with_spaces(header: list[str], text: str) -> list[str]:
+    """Returns the names with the spaces around them, unless an editor added those."""
+    file = io.StringIO(text, newline="")
+    with contextlib.suppress(csv.Error):
+        written = next(csv.reader(file))
+        # An editor that aligns the columns puts spaces into the rows, too.
+        if [name.strip() for name in written] == header and " " not in file.read():
+            return written
+    return header
 
 
 def _decode(content: bytes) -> str:
@@ -260,9 +326,3 @@ def _step(row: Sequence[str], place: int) -> int:
         return int(float(row[place]))
     except (ValueError, OverflowError, IndexError) as error:
         raise ValueError(f"the row {','.join(row)[:40]!r} has no step") from error
-
-
-def _line(cells: Sequence[Any]) -> str:
-    line = io.StringIO()
-    csv.writer(line, lineterminator="\n").writerow(cells)
-    return line.getvalue()

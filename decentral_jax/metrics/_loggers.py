@@ -16,6 +16,7 @@ from decentral_jax._core.checks import (
     check_step,
 )
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.wording import printable
 from decentral_jax.metrics._files import Logger, first_step, floats
 from decentral_jax.workers import Workers
 
@@ -185,7 +186,8 @@ class ProgressBar(Logger):
         step = check_step("step", step)
         words = [f"{name} {value:.4g}" for name, value in floats(metrics).items()]
         if self._bar is not None:
-            self._bar.update(self._task, completed=step, metrics="  ".join(words))
+            text = printable("  ".join(words))
+            self._bar.update(self._task, completed=step, metrics=text)
 
     def close(self) -> None:
         if self._bar is not None:

@@ -1,6 +1,5 @@
 """Metrics: summaries over workers, and loggers that survive crashes and resumes."""
 
-import contextlib
 import csv
 import json
 import os
@@ -296,17 +295,16 @@ def test_files_that_were_saved_again(make, change):
     assert rows_of(make.path) == expected([10, 20]) + expected([30], 0.5)
 
 
-def test_a_last_row_without_line_end_is_kept(make):
+def test_a_last_row_without_line_end_is_kept(make, caplog):
     with make() as logger:
         log(logger, [10, 20])
     make.path.write_text(make.path.read_text()[:-1])
     # A crash would leave the same in a CSV file, if a digit is missing.
     is_csv = make.path.suffix == ".csv"
     match = r"after the row of step 20: check that '0\.1' is complete"
-    with pytest.warns(match=match) if is_csv else contextlib.nullcontext():
-        logger = make(start=20)
-    with logger:
+    with make(start=20) as logger:
         log(logger, [30])
+    assert bool(re.search(match, caplog.text)) == is_csv
     assert rows_of(make.path) == expected([10, 20, 30])
 
 
