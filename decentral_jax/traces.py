@@ -14,12 +14,17 @@ from fractions import Fraction
 import numpy as np
 from numpy.typing import ArrayLike
 
+from decentral_jax._core.bounded_json import GIB, KIB, LimitError, check_size
+from decentral_jax._core.bounded_npz import open_npz
 from decentral_jax._core.checks import check_int
-from decentral_jax._core.wording import suggest_names
+from decentral_jax._core.wording import later_format, suggest_names
 
 __all__ = ["Trace", "from_speeds", "load", "round_robin", "uniform_delay"]
 
 suggest_names(__name__)
+
+_FORMAT = 1  # of the files; those without a number have format 1
+_MAX_BYTES = 2 * GIB  # after decompression
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -88,11 +93,24 @@ class Trace:
         return len(self.workers)
 
     def save(self, path: str | os.PathLike) -> None:
-        """Writes the trace to a NumPy `.npz` file, without adding an extension."""
+        """Writes the trace to a NumPy `.npz` file, without adding an extension.
+
+        Raises:
+          ValueError: If the trace is too long for `load`.
+        """
+        try:
+            # The headers of the arrays and the two numbers take less than 1 KiB.
+            check_size(self.workers.nbytes + self.staleness.nbytes + KIB, _MAX_BYTES)
+        except LimitError as error:
+            raise ValueError(
+                f"the trace of {len(self):,} ticks cannot be saved, because {error}: "
+                "save its arrays workers and staleness with np.save."
+            ) from error
         # `savez` would append ".npz" to a path, but not to an open file.
         with open(os.path.expanduser(path), "wb") as file:
             np.savez_compressed(
                 file,
+                format=np.int32(_FORMAT),
                 workers=self.workers,
                 staleness=self.staleness,
                 num_workers=np.int32(self.num_workers),
@@ -104,7 +122,8 @@ def load(path: str | os.PathLike) -> Trace:
 
     Raises:
       FileNotFoundError: If the file does not exist.
-      ValueError: If the file does not hold a valid trace.
+      ValueError: If the file does not hold a valid trace, is too large, or has the
+        format of a later version.
 
     Example:
       >>> import decentral_jax as dj, pathlib, tempfile
@@ -114,12 +133,21 @@ def load(path: str | os.PathLike) -> Trace:
       4
     """
     try:
-        with np.load(os.path.expanduser(path)) as file:
-            return Trace(file["workers"], file["staleness"], int(file["num_workers"]))
+        with open_npz(os.path.expanduser(path), _MAX_BYTES) as file:
+            found = int(file.get("format", 1))
+            if found <= _FORMAT:
+                num_workers = int(file["num_workers"])
+                return Trace(file["workers"], file["staleness"], num_workers)
     except FileNotFoundError:
         raise
+    except LimitError as error:
+        raise ValueError(
+            f"{path} cannot be read, because {error}: if it is a trace, pass the "
+            "arrays of np.load to Trace."
+        ) from error
     except Exception as error:  # NumPy and zipfile raise many types for broken files.
         raise ValueError(f"{path} is not a trace: {error}.") from error
+    raise ValueError(later_format(path, found, _FORMAT))
 
 
 def round_robin(num_workers: int, num_ticks: int) -> Trace:

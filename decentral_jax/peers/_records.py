@@ -1,17 +1,26 @@
-"""Records of peers: the file in which a peer writes down what it used in each step."""
+"""Records of peers: the file in which a peer writes down what it used in each step.
+
+The first line states the format, and each further one is a `Heard` as a JSON list.
+Files without a number have format 1, with five fields, or format 2, with six.
+"""
 
 import contextlib
-import json
 import logging
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from types import MappingProxyType
-from typing import NamedTuple, TextIO
+from typing import Any, NamedTuple, TextIO
 
+from decentral_jax._core import bounded_json
+from decentral_jax._core.bounded_json import GIB, MIB, LimitError
 from decentral_jax._core.text_files import decode
+from decentral_jax._core.wording import later_format
 
 logger = logging.getLogger(__name__)
+
+FORMAT = 2
+MAX_FILE_BYTES = 4 * GIB
+MAX_LINE_BYTES = 16 * MIB
 
 
 class Heard(NamedTuple):
@@ -35,7 +44,8 @@ class Heard(NamedTuple):
     seconds: float
     joined: bool = False
     caught_up: bool = False
-    processes: Mapping[int, int] = MappingProxyType({})
+    # A plain dictionary, which nobody changes, because pickle and JSON refuse a proxy.
+    processes: Mapping[int, int] = {}
 
 
 class Record:
@@ -50,6 +60,7 @@ class Record:
         # The file opens with the first entry, which tells whether a run begins.
         self._file: TextIO | None = None
         self._lost = False  # whether entries are missing from now on
+        self._size = 0  # bytes in the file
 
     def add(self, heard: Heard) -> None:
         """Adds an entry."""
@@ -61,8 +72,11 @@ class Record:
                 # continues from a checkpoint, replaces later steps.
                 self._keep(None if heard.joined else heard.step)
                 self._file = self._path.open("a", encoding="utf-8", buffering=1)
+            line = _line(heard)
+            self._size += len(line)
+            bounded_json.check_size(self._size, MAX_FILE_BYTES)
             # Write whole lines at once, so that no kill leaves half a line.
-            self._file.write(json.dumps(heard) + "\n")
+            self._file.write(line)
         except (OSError, ValueError) as error:
             self._lost = True
             logger.warning(
@@ -80,8 +94,11 @@ class Record:
         entries = read(self._path) if step != 0 and self._path.exists() else []
         while entries and step is not None and entries[-1].step >= step:
             entries.pop()
+        text = "".join(map(_line, [{"format": FORMAT}, *entries]))
+        self._size = len(text)
+        bounded_json.check_size(self._size, MAX_FILE_BYTES)
         new = self._path.with_suffix(".new")
-        new.write_text("".join(json.dumps(each) + "\n" for each in entries), "utf-8")
+        new.write_text(text, "utf-8")
         os.replace(new, self._path)
 
     def close(self, begins: bool) -> None:
@@ -96,37 +113,68 @@ class Record:
                 logger.warning("the record %s lacks its end: %s", self._path, error)
 
 
+def _line(value: object) -> str:
+    return bounded_json.dumps(value, MAX_LINE_BYTES) + "\n"
+
+
 def read(path: Path) -> list[Heard]:
-    """Returns the entries of a record, or raises a ValueError if a line is not one.
+    """Returns the entries of a record.
 
     An incomplete last line, as a full disk leaves it, does not count.
+
+    Raises:
+      ValueError: If a line is not an entry, the file exceeds a limit, or it has the
+        format of a later version.
     """
-    entries = []
     try:
-        lines = decode(path.read_bytes()).split("\n")
+        lines = decode(bounded_json.read_bytes(path, MAX_FILE_BYTES)).split("\n")
+    except LimitError as error:
+        raise ValueError(
+            f"{path} cannot be read: {error}. Keep only its first lines."
+        ) from error
     except ValueError as error:
         raise ValueError(f"{path} cannot be read: {error}.") from error
+    entries, found = [], FORMAT
     for number, line in enumerate(lines, 1):
         if not line.strip():
             continue
         try:
-            heard = Heard(*json.loads(line))
-            steps, processes = (
-                {int(j): int(x) for j, x in each.items()}
-                for each in (heard.steps, heard.processes)
-            )
-            entries.append(
-                heard._replace(
-                    step=int(heard.step),
-                    steps=steps,
-                    seconds=float(heard.seconds),
-                    processes=processes,
-                )
-            )
-        except (TypeError, ValueError, AttributeError, OverflowError) as error:
+            value = bounded_json.loads(line, MAX_LINE_BYTES)
+            if isinstance(value, dict):
+                found = int(value["format"])
+            else:
+                entries.append(_entry(value))
+        except LimitError as error:
+            raise ValueError(
+                f"line {number} of {path} cannot be read: {error}. Correct it, or copy "
+                "the file again."
+            ) from error
+        except (
+            TypeError,
+            ValueError,
+            KeyError,
+            AttributeError,
+            OverflowError,
+        ) as error:
             if number < len(lines):
                 raise ValueError(
                     f"{path} must have one entry per line, but line {number} is "
                     f"{line[:80]!r}: correct it, or copy the file again."
                 ) from error
+        if found > FORMAT:
+            raise ValueError(later_format(path, found, FORMAT))
     return entries
+
+
+def _entry(fields: list[Any]) -> Heard:
+    """Returns the entry of a decoded line, in which the keys are text."""
+    heard = Heard(*fields)
+    heard = heard._replace(
+        step=int(heard.step),
+        steps={int(j): int(step) for j, step in heard.steps.items()},
+        seconds=float(heard.seconds),
+        processes={int(j): int(number) for j, number in heard.processes.items()},
+    )
+    if any(abs(step) >= 2**31 - 1 for step in (heard.step, *heard.steps.values())):
+        raise ValueError("a trace holds steps as int32")
+    return heard

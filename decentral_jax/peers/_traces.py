@@ -1,15 +1,18 @@
 """Traces of peers: whose models each peer used in each of its steps."""
 
+import array
 import dataclasses
+import functools
 import logging
 import os
 from collections import deque
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+# Pickles of the first release look for `Heard` in this module.
 from decentral_jax.peers._records import Heard, read
 from decentral_jax.peers._schedule import FOUND
 
@@ -18,6 +21,23 @@ if TYPE_CHECKING:
 
 
 logger = logging.getLogger(__name__)
+
+
+class _OnDemand:
+    """A field of a dataclass that may be given as a function, for its first use."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __set__(self, instance: object, value: Any) -> None:
+        vars(instance)[self._name] = value
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        if instance is None:
+            raise AttributeError(self._name)  # The field has no default.
+        if callable(value := vars(instance)[self._name]):
+            value = vars(instance)[self._name] = value()
+        return value
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -34,7 +54,8 @@ class Trace:
       ends: Whether the step ends in this round, `[K, n]`.
       used: Number of the model of peer `j` that peer `i` used, `[K, n, n]`, or -1. It
         is the step of the model, except after peer `j` has returned to an earlier step:
-        its numbers then keep growing.
+        its numbers then keep growing. The array is made when it is first read, because
+        it alone grows with the square of the number of peers.
       joins: Whether the peer instead adopted the model that it used, `[K, n]`.
       catches_up: Whether the peer added its update to the model that it used instead of
         its own, `[K, n]`.
@@ -46,12 +67,15 @@ class Trace:
 
     steps: np.ndarray
     ends: np.ndarray
-    used: np.ndarray
+    used: np.ndarray = _OnDemand()  # pyright: ignore[reportAssignmentType]
     joins: np.ndarray
     catches_up: np.ndarray
     seconds: np.ndarray
     numbers: np.ndarray | None = None
     peers: Sequence[int] | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "used": self.used}
 
     def __len__(self) -> int:
         """Returns the number of rounds K."""
@@ -116,7 +140,10 @@ def _arranged(records: Mapping[int, Sequence[Heard]]) -> tuple[Trace, str]:
     """Arranges steps in rounds; also says why this ends before the records do."""
     n, problem = len(records), ""
     peers = {i: _Recorded(i, record) for i, record in records.items()}
-    place, rows = {i: k for k, i in enumerate(peers)}, []
+    place = {i: k for k, i in enumerate(peers)}
+    rows = []
+    # Round, peer, neighbor, and number of each model that was used, in a flat list.
+    uses = array.array("i")
     while any(peer.left for peer in peers.values()):
         # A model exists once the peer has begun the step.
         ready = {
@@ -133,20 +160,30 @@ def _arranged(records: Mapping[int, Sequence[Heard]]) -> tuple[Trace, str]:
             )
             break
         ends, joins, catches_up = np.zeros((3, n), bool)
-        used, seconds = np.full((n, n), -1, np.int32), np.full(n, np.nan)
+        seconds = np.full(n, np.nan)
         steps = np.array([peer.step for peer in peers.values()], np.int32)
         numbers = np.array([peer.number for peer in peers.values()], np.int32)
         for i, models in ready.items():
             k, heard = place[i], peers[i].end()
             for j, number in models.items():
-                used[k, place[j]] = number
+                uses.extend((len(rows), k, place[j], number))
             ends[k], joins[k], seconds[k] = True, heard.joined, heard.seconds
             catches_up[k] = heard.caught_up
-        rows.append((steps, ends, used, joins, catches_up, seconds, numbers))
+        rows.append((steps, ends, joins, catches_up, seconds, numbers))
     if not rows:
         raise ValueError(problem or "records must contain at least one step, got none.")
-    columns = map(np.array, zip(*rows, strict=True))
-    return Trace(*columns, peers=[*peers] if max(peers) >= FOUND else None), problem
+    steps, ends, *others = map(np.array, zip(*rows, strict=True))
+    used: Any = functools.partial(_dense, np.array(uses, np.int32), len(rows), n)
+    indices = [*peers] if max(peers) >= FOUND else None
+    return Trace(steps, ends, used, *others, peers=indices), problem
+
+
+def _dense(uses: np.ndarray, num_rounds: int, n: int) -> np.ndarray:
+    """Returns `Trace.used` from four numbers per model that was used."""
+    rounds, peers, neighbors, numbers = uses.reshape(-1, 4).T
+    used = np.full((num_rounds, n, n), -1, np.int32)
+    used[rounds, peers, neighbors] = numbers
+    return used
 
 
 class _Recorded:
@@ -204,7 +241,8 @@ def load_trace(folder: str | os.PathLike) -> Trace:
 
     Raises:
       FileNotFoundError: If the folder has no records.
-      ValueError: If records are missing, or are not those of peers.
+      ValueError: If records are missing, are not those of peers, are too large, or have
+        the format of a later version.
 
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp, tempfile

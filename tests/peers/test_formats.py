@@ -1,0 +1,82 @@
+"""Format numbers of traces and records, and pickles of what they hold."""
+
+import copy
+import dataclasses
+import json
+import pickle
+
+import numpy as np
+import pytest
+
+import decentral_jax as dj
+from decentral_jax.peers import Heard
+from decentral_jax.peers._records import Record, read
+
+
+def test_a_trace_states_its_format(tmp_path):
+    path = tmp_path / "trace.npz"
+    dj.traces.round_robin(3, 5).save(path)
+    with np.load(path) as file:
+        arrays = dict(file)
+    assert arrays.pop("format") == 1
+    np.savez(path, **arrays)  # as the releases without a number did
+    assert len(dj.traces.load(path)) == 5
+    np.savez(path, format=2, ticks=np.arange(5))
+    with pytest.raises(ValueError, match=r"trace\.npz has format 2, .* later version"):
+        dj.traces.load(path)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    "before",
+    [
+        "[0, {}, 1.0, false, false]\n",
+        "[0, {}, 1.0, false, false, {}]\n",
+        '{"format": 2}\n[0, {}, 1.0, false, false, {}]\n',
+    ],
+)
+def test_a_record_of_any_format_continues_with_a_number(tmp_path, before):
+    (tmp_path / "0.jsonl").write_text(before)
+    record = Record(tmp_path, 0)
+    record.add(Heard(1, {}, 2.0))
+    record.close(begins=False)
+    first, *entries = (tmp_path / "0.jsonl").read_text().splitlines()
+    assert (first, len(entries)) == ('{"format": 2}', 2)
+    assert read(tmp_path / "0.jsonl") == [Heard(0, {}, 1.0), Heard(1, {}, 2.0)]
+
+
+def test_a_record_of_a_later_format_is_refused_and_stays(tmp_path, caplog):
+    later = '{"format": 3, "more": 1}\nanything\n'
+    (tmp_path / "0.jsonl").write_text(later)
+    with pytest.raises(ValueError, match=r"0\.jsonl has format 3, .* later version"):
+        dj.peers.load_trace(tmp_path)
+    record = Record(tmp_path, 0)
+    record.add(Heard(1, {}, 2.0))
+    record.close(begins=False)
+    assert "has format 3" in caplog.text
+    assert (tmp_path / "0.jsonl").read_text() == later
+
+
+def test_entries_can_be_pickled_copied_and_written_as_json():
+    heard = Heard(0, {1: 0}, 1.0)
+    assert pickle.loads(pickle.dumps(heard)) == copy.deepcopy(heard) == heard
+    assert json.loads(json.dumps(heard))[:3] == [0, {"1": 0}, 1.0]
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("module", "more"), [("_traces", ""), ("_records", "(d")])
+def test_entries_in_pickles_of_the_releases_open(module, more):
+    """Each release had the class in another module, and the second one more field."""
+    fields = f"I3\n(dF1.0\nI00\nI00\n{more}"
+    stored = f"cdecentral_jax.peers.{module}\nHeard\n({fields}t".encode() + b"\x81."
+    assert pickle.loads(stored) == Heard(3, {}, 1.0)
+
+
+def test_traces_can_be_pickled_and_replaced():
+    def simulate():
+        return dj.peers.simulate(dj.topology.ring(3), [1.0, 2.0, 3.0], 4)
+
+    stored = pickle.dumps(simulate())
+    assert b"_dense" not in stored  # Pickles name only the class.
+    for trace in pickle.loads(stored), dataclasses.replace(simulate()):
+        np.testing.assert_array_equal(trace.used, simulate().used)
