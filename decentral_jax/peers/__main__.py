@@ -10,7 +10,7 @@ with which the peers of a job encrypt their messages.
 
 import argparse
 import contextlib
-import json
+import logging
 import secrets
 import sys
 import time
@@ -19,10 +19,15 @@ from typing import Any
 
 import networkx as nx
 
+from decentral_jax._core import bounded_json
 from decentral_jax._core.version import __version__
+from decentral_jax._core.wording import printable
 from decentral_jax.peers._key import key_pair, protect_client
+from decentral_jax.peers._messages import MAX_STATE_BYTES
 from decentral_jax.peers._relays import identity
 from decentral_jax.processes._environment import KEY, PEERS, peer_addresses
+
+logger = logging.getLogger(__package__)
 
 INTERVAL = 1.0  # seconds
 
@@ -37,8 +42,11 @@ class Observer:
         self._zmq, self._context = zmq, zmq.Context()
         self._context.setsockopt(zmq.LINGER, 0)
         self._context.setsockopt(zmq.IPV6, True)  # and IPv4
+        # Encryption adds a few bytes.
+        self._context.setsockopt(zmq.MAXMSGSIZE, MAX_STATE_BYTES + 64)
         self._sockets: dict[str, Any] = {}
         self._seen: set[int] = set()
+        self._has_warned = False
         for address in addresses:
             self._add(address)
 
@@ -77,15 +85,60 @@ class Observer:
         ):
             for socket, _ in ready:
                 left.discard(socket)
-                state = json.loads(socket.recv())
+                if (state := self._receive(socket)) is None:
+                    continue
                 states[state["peer"]] = state
                 for number, neighbor in state["neighbors"].items():
                     states.setdefault(int(number), None)
                     if neighbor["address"] not in self._sockets:
-                        self._add(neighbor["address"])
-                        ask(neighbor["address"])
+                        try:
+                            self._add(neighbor["address"])
+                            ask(neighbor["address"])
+                        except (self._zmq.ZMQError, UnicodeError) as error:
+                            self._warn(f"peer {number} cannot be asked: {error}")
         self._seen |= states.keys()
         return dict(sorted(states.items()))
+
+    def _receive(self, socket: Any) -> dict[str, Any] | None:
+        """Receives the state of a peer. Returns None for anything else."""
+        try:
+            return _read_state(socket.recv())
+        except (
+            ValueError,
+            TypeError,
+            KeyError,
+            AttributeError,
+            OverflowError,
+        ) as error:
+            self._warn(f"ignoring an answer that is not the state of a peer: {error}")
+            return None
+
+    def _warn(self, text: str) -> None:
+        """Logs the first problem. The same one would otherwise appear every second."""
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning("%s", printable(text[:200]))
+
+
+def _read_state(message: bytes) -> dict[str, Any]:
+    """Returns the state in a message, with numbers wherever the table shows numbers."""
+    state = bounded_json.loads(message, MAX_STATE_BYTES)
+    neighbors = {
+        str(int(number)): {
+            "address": str(neighbor["address"]),
+            "connected": bool(neighbor["connected"]),
+            "step": None if neighbor["step"] is None else int(neighbor["step"]),
+        }
+        for number, neighbor in state["neighbors"].items()
+    }
+    return {
+        "peer": int(state["peer"]),
+        # The table divides these two, so they must be in the range of floats.
+        "step": int(float(state["step"])),
+        "received": int(float(state["received"])),
+        "metrics": {name: float(value) for name, value in state["metrics"].items()},
+        "neighbors": neighbors,
+    }
 
 
 def table(
@@ -106,7 +159,7 @@ def table(
     result = Table(caption=caption)
     for name in ("peer", "step", "steps/s", *metrics, "MB received", *map(str, states)):
         # Plain text, because names of metrics may look like rich's markup.
-        result.add_column(Text(name), justify="right")
+        result.add_column(Text(printable(name)), justify="right")
     for number, state in states.items():
         if state is None:
             result.add_row(str(number), "does not answer", style="red")

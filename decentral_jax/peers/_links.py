@@ -19,14 +19,18 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from decentral_jax._core.wording import printable
 from decentral_jax.peers._messages import (
     ANY,
+    FRAME,
+    MAX_STATE_BYTES,
     NONE,
     NOTHING,
     Answer,
     News,
     Request,
     arrays_of,
+    decoded,
 )
 from decentral_jax.peers._offers import Offers, Snapshot
 from decentral_jax.peers._presence import KEEP, Presence
@@ -320,13 +324,13 @@ class Links:
         if passed := passed_on(self._index, sender, frames):
             self.sockets.reply(*passed)
             return
-        request = json.loads(frames[0])
+        request = decoded(frames[0])
         if isinstance(request, dict):
             assert self._presence
             self._presence.learn(request)
             self.sockets.reply(sender, json.dumps(self._presence.known()).encode())
         elif request == "state":
-            self.sockets.reply(sender, json.dumps(self._state()).encode())
+            self.sockets.reply(sender, self._state())
         else:
             with self._changed:
                 if len(request) == 1:
@@ -335,7 +339,7 @@ class Links:
                     self._waiting[sender] = Request.read(request)
                 self._changed.notify_all()
 
-    def _state(self) -> dict[str, Any]:
+    def _state(self) -> bytes:
         """Returns what to tell somebody who watches this peer."""
         neighbors = {
             peer: {
@@ -346,7 +350,11 @@ class Links:
             for peer, link in self._links.items()
             if link.connected or not self._presence
         }
-        return {**self.shown, "received": self.received, "neighbors": neighbors}
+        state = {**self.shown, "received": self.received, "neighbors": neighbors}
+        # A relay takes no more than one frame.
+        if len(json.dumps(state)) > (FRAME if self._outward else MAX_STATE_BYTES):
+            state["metrics"] = {"metrics, too many to show": len(state["metrics"])}
+        return json.dumps(state).encode()
 
     def _answer(self) -> None:
         """Answers all requests for which this peer's model is new enough."""
@@ -405,8 +413,9 @@ class Links:
             # Peers that have trained leave it alone: only the new one is wrong.
             if not self._has_trained:
                 self._error = ValueError(
-                    f"peer {answer.sender} trains a different model, {answer.model}, "
-                    f"instead of {self._model}: start all peers with the same program, "
-                    "and with the same topology and compressor."
+                    f"peer {answer.sender} trains a different model, "
+                    f"{printable(answer.model)}, instead of {self._model}: start all "
+                    "peers with the same program, and with the same topology and "
+                    "compressor."
                 )
                 self._changed.notify_all()

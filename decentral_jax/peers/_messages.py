@@ -10,9 +10,13 @@ from typing import Any, NamedTuple, Self
 
 import numpy as np
 
+from decentral_jax._core import bounded_json
+
 # Bytes of a frame. ZeroMQ takes a connection for dead if no complete frame has arrived
 # within its timeout, so that larger ones would never arrive on slow links.
 FRAME = 1 << 18
+# Bytes of the state that a peer sends to `python -m decentral_jax.peers`.
+MAX_STATE_BYTES = 16 * bounded_json.MIB
 # Stands for the process and the step of a neighbor's model before one has arrived.
 NOTHING: tuple[int, int] = 0, 0
 # Below all steps: a model of any step will do, and no model at all.
@@ -54,7 +58,7 @@ class Answer(NamedTuple):
     @classmethod
     def read(cls, text: bytes) -> Self:
         """Inverts `written`."""
-        answer = cls(*json.loads(text))
+        answer = cls(*decoded(text))
         _check(answer.sender, answer.process, answer.step, answer.base)
         _check(*answer.steps, *answer.sizes, answer.partner or 0)
         if not 0 < answer.weight < 2**63:
@@ -73,6 +77,11 @@ class Answer(NamedTuple):
 
 
 News = tuple[Answer, list[np.ndarray]]  # an answer, and the bytes of its arrays
+
+
+def decoded(frame: bytes) -> Any:
+    """Returns the JSON value in a frame, or raises a ValueError."""
+    return bounded_json.loads(frame, FRAME)
 
 
 def _check(*values: object) -> None:

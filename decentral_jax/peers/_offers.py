@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from decentral_jax.peers._messages import Answer, Request, frames_of
+from decentral_jax.peers._messages import FRAME, Answer, Request, frames_of
 
 Arrays = Sequence[jax.Array | np.ndarray]  # a packed model, or a packed change of one
 
@@ -67,15 +67,21 @@ class Offers:
         if not found:
             return None
         chosen = min(found, key=lambda each: abs(each.step - request.best))
-        steps = [step for step in self._changes if held < step <= chosen.step]
+
+        def message(is_change, steps, arrays):
+            sizes = [array.nbytes for array in arrays]
+            how = chosen.partner, chosen.weight
+            head = Answer(*own, chosen.step, is_change, held, steps, sizes, *how)
+            return [head.written(), *frames_of(arrays)]
+
         if knows:
-            frames = [frame for step in steps for frame in self._changes[step]]
-        else:
-            frames = _frames(chosen.model)
-        sizes = [frame.nbytes for frame in frames]
-        how = chosen.partner, chosen.weight
-        head = Answer(*own, chosen.step, knows, held, steps, sizes, *how)
-        return [head.written(), *frames_of(frames)]
+            steps = [step for step in self._changes if held < step <= chosen.step]
+            arrays = [array for step in steps for array in self._changes[step]]
+            frames = message(True, steps, arrays)
+            # The neighbor refuses a longer header. It then gets the model instead.
+            if len(frames[0]) <= FRAME:
+                return frames
+        return message(False, [], _frames(chosen.model))
 
 
 def _frames(arrays: Arrays) -> list[np.ndarray]:

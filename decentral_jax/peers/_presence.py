@@ -5,19 +5,20 @@ reaches all of them, although each has few connections. Everybody counts its own
 seconds. A peer whose count no longer rises has ended, or cannot be reached.
 """
 
-import json
 import random
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from decentral_jax.peers._messages import decoded
 from decentral_jax.peers._sockets import NOWHERE, Connection, Sockets
 from decentral_jax.processes._environment import address, host_and_port
 
 KEEP = 5.0  # seconds for which a connection stays open after its last use
 SILENCE = 10.0  # seconds without news after which a peer has ended
 DOUBT = 30  # seconds for which only a peer itself can say that it can be reached again
+MAX_NAMED = 2000  # peers in one message, which then fits into a frame
 
 
 class _Seen(NamedTuple):
@@ -75,7 +76,7 @@ class Presence:
         connection = Connection(
             self._sockets,
             address,
-            take=lambda: self.learn(json.loads(connection.socket.recv())),
+            take=lambda: self.learn(decoded(connection.socket.recv())),
             notice=lambda here: here and connection.send(self.known()),
         )
         self._connections.append((time.monotonic(), connection))
@@ -88,6 +89,8 @@ class Presence:
         if self._sockets.listening == NOWHERE:
             return {}
         here = {j: seen[:2] for j, seen in self._seen.items() if seen.here}
+        if len(here) > MAX_NAMED:
+            here = dict(random.sample(list(here.items()), MAX_NAMED))
         return {self._index: (self._sockets.listening, int(time.monotonic())), **here}
 
     def learn(self, known: Mapping[str, tuple[str, int]]) -> None:

@@ -15,8 +15,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
+from decentral_jax._core.wording import printable
 from decentral_jax.processes._environment import address, host_and_port
-from decentral_jax.processes._rendezvous import encoded, listening, received
+from decentral_jax.processes._rendezvous import encoded, has_fields, listening, received
 
 DEFAULT_PORT = 7000
 # Seconds for one connection, and between two attempts.
@@ -25,6 +26,8 @@ PATIENCE, PAUSE = 3.0, 0.5
 QUEUE = 128
 # Seconds after which problems are reported, while the search goes on.
 REPORT_AFTER = 10.0
+# Problems that a machine tells the others, so that its message is within the limit.
+MAX_PROBLEMS = 100
 
 
 class Machine:
@@ -179,7 +182,7 @@ class Meeting:
                 for problem, sentence in self.problems().items():
                     if problem not in told:
                         told.add(problem)
-                        report(sentence)
+                        report(printable(sentence))
             if waited > seconds:
                 return False
             time.sleep(0.1)
@@ -227,7 +230,7 @@ class Meeting:
             "versions": self._versions,
             "further": self._further_port,
             "ready": all(other.state is None for other in self._others),
-            "problems": self._own(),
+            "problems": self._own()[:MAX_PROBLEMS],
         }
 
     def _answer(self) -> None:
@@ -238,7 +241,8 @@ class Meeting:
                 continue
             # The other machine may have given up.
             with connection, contextlib.suppress(OSError):
-                number = received(connection, PATIENCE).get("number", -1)
+                hello = received(connection, PATIENCE)
+                number = hello["number"] if has_fields(hello, number=int) else -1
                 if number in range(len(self.machines)) and number != self.number:
                     self.machines[number].source = source[0].removeprefix("::ffff:")
                     connection.sendall(encoded(self._hello()))
@@ -261,7 +265,7 @@ class Meeting:
             return "refused"
         except OSError:
             return "silent"
-        if "number" not in said:
+        if not _is_hello(said):
             return "mute"
         other.said = said
         mine = self._hello()
@@ -275,6 +279,15 @@ class Meeting:
         except OSError:
             return "one port"
         return None
+
+
+def _is_hello(message: dict[str, Any]) -> bool:
+    """Returns whether a message has the form of `Meeting._hello`."""
+    return (
+        has_fields(message, number=int, further=int, ready=bool, problems=list)
+        and 0 < message["further"] < 2**16
+        and all(isinstance(problem, str) for problem in message["problems"])
+    )
 
 
 def _further_ports() -> str:

@@ -6,14 +6,16 @@ a process that does not start results in a `TimeoutError` instead of an abort.
 
 import contextlib
 import ipaddress
-import json
 import socket
 import time
 from collections.abc import Iterable
 from typing import Any
 
-from decentral_jax._core.wording import counted
+from decentral_jax._core import bounded_json
+from decentral_jax._core.wording import counted, printable
 from decentral_jax.processes._environment import host_and_port
+
+MAX_MESSAGE_BYTES = bounded_json.MIB
 
 
 def meet(
@@ -65,7 +67,8 @@ def _collect(
                         "or has ended, or pass a longer timeout."
                     ) from None
                 hello = received(connection, 5.0)
-                if "rank" not in hello:  # another program, such as a port scanner
+                if not has_fields(hello, rank=int, processes=int):
+                    # Another program, such as a port scanner.
                     connection.close()
                     continue
                 rank = hello["rank"]
@@ -117,10 +120,10 @@ def _join(
             connection.close()
         except OSError as error:
             reason = str(error)
-        if "message" in answer:
-            kinds = {"TimeoutError": TimeoutError, "ValueError": ValueError}
-            raise kinds[answer["error"]](answer["message"])
-        if "other" in answer:
+        for kind in TimeoutError, ValueError:
+            if answer.get("error") == kind.__name__:
+                raise kind(printable(answer.get("message")))
+        if answer:
             reason = "another program answers there"
         if time.monotonic() > deadline:
             raise TimeoutError(
@@ -144,28 +147,41 @@ def listening(host: str, port: int, processes: int) -> socket.socket:
 
 
 def encoded(message: dict[str, Any]) -> bytes:
-    return json.dumps(message).encode() + b"\n"
+    return bounded_json.dumps(message, MAX_MESSAGE_BYTES).encode() + b"\n"
 
 
 def received(connection: socket.socket, timeout: float) -> dict[str, Any]:
     """Receives a message: `{}` if there is none, `{"other": True}` for other data."""
-    # Read byte by byte, because another message may follow.
-    deadline, line = time.monotonic() + timeout, bytearray()
+    deadline = time.monotonic() + timeout
+    line = bytearray()
     try:
-        while not line.endswith(b"\n") and len(line) < 1 << 20:
+        while not line.endswith(b"\n") and len(line) <= MAX_MESSAGE_BYTES:
             if (left := deadline - time.monotonic()) <= 0:
                 break
             connection.settimeout(left)
-            byte = connection.recv(1)
-            if not byte:
+            # Look ahead, and take only this line, because another message may follow.
+            waiting = connection.recv(65536, socket.MSG_PEEK)
+            if not waiting:
                 break
-            line += byte
-        message = json.loads(line)
-        return message if isinstance(message, dict) else {"other": True}
+            line += connection.recv(waiting.find(b"\n") + 1 or len(waiting))
+        return decoded(bytes(line).removesuffix(b"\n"))
     except OSError:
         return {}
     except ValueError:
         return {"other": True} if line else {}
+
+
+def decoded(line: bytes) -> dict[str, Any]:
+    """Returns the message in a line without its end, or raises a ValueError."""
+    message = bounded_json.loads(line, MAX_MESSAGE_BYTES)
+    if not isinstance(message, dict):
+        raise ValueError("it is not a JSON object")
+    return message
+
+
+def has_fields(message: dict[str, Any], **kinds: type) -> bool:
+    """Returns whether a message has these fields, each of exactly its type."""
+    return all(type(message.get(name)) is kind for name, kind in kinds.items())
 
 
 def drained(connection: socket.socket) -> bool:

@@ -11,7 +11,6 @@ import contextlib
 import ctypes
 import faulthandler
 import itertools
-import json
 import os
 import selectors
 import signal
@@ -21,9 +20,16 @@ import threading
 import time
 from typing import Any
 
-from decentral_jax._core.wording import counted
+from decentral_jax._core.bounded_json import check_size
+from decentral_jax._core.wording import counted, printable
 from decentral_jax.processes._calls import calls
-from decentral_jax.processes._rendezvous import drained, encoded, own_host
+from decentral_jax.processes._rendezvous import (
+    MAX_MESSAGE_BYTES,
+    decoded,
+    drained,
+    encoded,
+    own_host,
+)
 
 # Seconds for the process that failed to end before the others, so that a launcher sees
 # its exit code first.
@@ -257,8 +263,14 @@ class Watch:
                 "out of memory or called os._exit"
             )
         *lines, self._rest[rank] = (self._rest[rank] + data).split(b"\n")
-        for line in lines:
-            self._note(rank, json.loads(line))
+        try:
+            messages = [decoded(line) for line in lines]
+            check_size(len(self._rest[rank]), MAX_MESSAGE_BYTES)
+        except ValueError as error:
+            self._tell(f"process {rank} sent a message that cannot be read: {error}")
+            return
+        for message in messages:
+            self._note(rank, message)
 
     def _await_coordinator(self) -> None:
         """Lets the others continue after JAX's coordinator listens, in process 0."""
@@ -332,7 +344,7 @@ class Watch:
             if self._own_failure or self._explained or not self.reason:
                 return
             self._explained = True
-        reason = self.reason.removesuffix(".")
+        reason = printable(self.reason).removesuffix(".")
         text = f"decentral_jax: process {self.rank} ends because {reason}.\n"
         # The main thread may hold the lock of `sys.stderr`.
         with contextlib.suppress(OSError):
