@@ -9,12 +9,13 @@ the versions of Python and of packages, and the devices.
 
 import contextlib
 import dataclasses
-import json
 import sys
 from pathlib import Path
 from typing import Any
 
+from decentral_jax._core import bounded_json
 from experiments.errors import UsageError
+from experiments.limits import MAX_RECORD_BYTES, within_limit
 from experiments.training import resuming
 from experiments.training.provenance import provenance
 
@@ -55,7 +56,11 @@ def claim(name: str, options: Any) -> Path:
     if not _has_record(folder):
         values = dataclasses.asdict(options) if run else vars(options)
         record = {"run": run, **provenance(), "options": values}
-        text = json.dumps(record, indent=2, default=str)
+        with within_limit(folder / RECORD, "pass shorter options"):
+            # One byte is for the end of the line.
+            text = bounded_json.dumps(
+                record, MAX_RECORD_BYTES - 1, indent=2, default=str
+            )
         (folder / RECORD).write_text(f"{text}\n", encoding="utf-8")
     return folder
 
@@ -129,7 +134,7 @@ def _numbered(parent: Path) -> list[Path]:
 def _run_in(folder: Path) -> str | None:
     """Returns the identity of the run that a folder records, if it records one."""
     try:
-        # From bytes, JSON is read in any Unicode encoding, with or without a mark.
-        return json.loads((folder / RECORD).read_bytes())["run"]
+        # JSON is read in any Unicode encoding, with or without a mark.
+        return bounded_json.load(folder / RECORD, MAX_RECORD_BYTES)["run"]
     except (OSError, ValueError, KeyError, TypeError):
         return None

@@ -1,6 +1,7 @@
 """Reports of the experiments: tables, curves, and numbers as files."""
 
 import csv
+import re
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -14,8 +15,10 @@ import matplotlib.pyplot as plt
 import numpy as np
 from rich.console import Console
 
-from decentral_jax._core.text_files import decode
+from decentral_jax._core.bounded_json import check_size
+from decentral_jax._core.text_files import csv_line, without_apostrophe
 from experiments import html_report, styles
+from experiments.limits import MAX_RESULT_BYTES, read_result, within_limit
 from experiments.progress import Progress
 from experiments.text_table import Table, show
 from experiments.training import resuming
@@ -81,15 +84,21 @@ class Output:
         """Writes dictionaries with the same keys to `name.csv`.
 
         Lines that begin with "#" record how the file was created. To skip these lines,
-        pass `comment="#"` to `pandas.read_csv`.
+        pass `comment="#"` to `pandas.read_csv`. Text that a spreadsheet would compute
+        as a formula has an apostrophe before it.
         """
         rows = list(rows)
-        with self._path(name, ".csv").open("w", newline="", encoding="utf-8") as file:
-            lines = described(self.origin).splitlines()
-            file.writelines(f"# {line}\n" for line in lines)
-            writer = csv.DictWriter(file, fieldnames=list(rows[0]))
-            writer.writeheader()
-            writer.writerows(rows)
+        columns = list(rows[0])
+        lines = [_comment(line) for line in described(self.origin).splitlines()]
+        lines.append(csv_line(columns))
+        for row in rows:
+            if unknown := row.keys() - rows[0].keys():
+                raise ValueError(f"the first row lacks the columns {sorted(unknown)}.")
+            lines.append(csv_line(row.get(column) for column in columns))
+        content, path = "".join(lines).encode(), self._path(name, ".csv")
+        with within_limit(path, "run a smaller experiment"):
+            check_size(len(content), MAX_RESULT_BYTES)
+        path.write_bytes(content)
 
     def close(self) -> None:
         """Prints the names of the written files."""
@@ -113,10 +122,17 @@ def described(origin: Mapping[str, str]) -> str:
     return "\n".join(f"{name}: {text}" for name, text in origin.items())
 
 
+def _comment(line: str) -> str:
+    """Returns a comment of a CSV file, which spreadsheets split into cells, too."""
+    return "# " + re.sub(r'([,;\t])(?=[ "]*[=+\-@])', r"\1'", line) + "\n"
+
+
 def read_csv(path: Path) -> list[dict[str, str]]:
     """Reads the rows that `Output.csv` wrote."""
-    lines = decode(path.read_bytes()).splitlines()
-    return list(csv.DictReader(line for line in lines if not line.startswith("#")))
+    lines = (line for line in read_result(path).splitlines() if line[:1] != "#")
+    rows = ([*map(without_apostrophe, row)] for row in csv.reader(lines) if row)
+    columns = next(rows, [])
+    return [dict(zip(columns, row, strict=False)) for row in rows]
 
 
 def spread(values: np.ndarray, digits: int) -> str:

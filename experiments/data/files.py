@@ -3,16 +3,22 @@
 import contextlib
 import gzip
 import hashlib
+import io
 import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from decentral_jax._core.bounded_json import MIB, check_size, read_bytes
 from decentral_jax._core.text_files import decode
+from decentral_jax._core.wording import printable
 from experiments.errors import MissingFileError, UsageError
+from experiments.limits import MAX_DATA_BYTES, within_limit
 
 # Digests of all files that this process has read. With other data, `resuming` must not
 # use earlier results.
 digests: set[str] = set()
+
+_PUBLISHED = "use the published file, which is smaller"
 
 
 @contextlib.contextmanager
@@ -26,13 +32,14 @@ def readable(source: Path | str) -> Iterator[None]:
       UsageError: If the body raises any exception except a PermissionError.
     """
     try:
-        yield
-    except PermissionError:
+        with within_limit(source, _PUBLISHED):
+            yield
+    except (PermissionError, UsageError):
         raise
     except Exception as error:  # decoders raise many types on broken bytes
         raise UsageError(
-            f"{source} cannot be read ({type(error).__name__}: {error}): the file is "
-            "broken or has another format; fetch it again."
+            f"{source} cannot be read ({type(error).__name__}: {printable(error)}): "
+            "the file is broken or has another format; fetch it again."
         ) from error
 
 
@@ -43,14 +50,25 @@ def content_of(path: Path) -> bytes:
     archives unpack files without renaming them, and the other way around.
 
     Raises:
-      UsageError: If the file is a broken gzip file.
+      UsageError: If the file is too large, or a broken gzip file.
     """
-    content = path.read_bytes()
+    with within_limit(path, _PUBLISHED):
+        content = read_bytes(path, MAX_DATA_BYTES)
     digests.add(hashlib.sha256(content).hexdigest())
     if content.startswith(b"\x1f\x8b"):
         with readable(path):
-            content = gzip.decompress(content)
+            content = _decompress(content)
     return content
+
+
+def _decompress(content: bytes) -> bytes:
+    """Decompresses gzip data, and stops as soon as they exceed the limit."""
+    result = io.BytesIO()
+    with gzip.GzipFile(fileobj=io.BytesIO(content)) as file:
+        while part := file.read(MIB):
+            check_size(result.tell() + len(part), MAX_DATA_BYTES)
+            result.write(part)
+    return result.getvalue()
 
 
 def folders(data_dir: str | Path, sub_folder: str) -> list[Path]:

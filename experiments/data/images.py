@@ -21,8 +21,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
+from decentral_jax._core.bounded_json import check_size
+from decentral_jax._core.bounded_npz import open_npz
 from experiments.data.files import content_of, find_file, folders, read_file, readable
 from experiments.errors import MissingFileError, UsageError
+from experiments.limits import MAX_DATA_BYTES
 
 DATASETS = ("digits", "mnist", "cifar10")
 
@@ -287,10 +290,10 @@ def _load_cifar10(data_dir: Path) -> Dataset:
 
 def _read_cifar10_npz(path: Path) -> Dataset:
     with readable(path):
-        archive = np.load(io.BytesIO(content_of(path)), allow_pickle=False)
-        if not isinstance(archive, np.lib.npyio.NpzFile):
+        content = content_of(path)
+        if content.startswith(np.lib.format.MAGIC_PREFIX):
             raise TypeError("a single array, not an npz archive")
-        with archive:
+        with open_npz(io.BytesIO(content), MAX_DATA_BYTES) as archive:
             arrays = {n: archive[n] for n in _CIFAR10_ARRAYS if n in archive.files}
     missing = [name for name in _CIFAR10_ARRAYS if name not in arrays]
     if missing:
@@ -310,6 +313,8 @@ def _read_cifar10_tar(path: Path) -> dict[str, bytes]:
             name = PurePosixPath(member.name).name
             file = archive.extractfile(member) if name in _CIFAR10_BATCHES else None
             if file is not None:
+                # A sparse member may be larger than the archive.
+                check_size(member.size, MAX_DATA_BYTES)
                 contents[name] = file.read()
     return contents
 

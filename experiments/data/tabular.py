@@ -157,9 +157,14 @@ def _read_m4(data_dir: str | Path, name: str, at_least: int) -> dict[str, np.nda
     path, text = read_text(data_dir, "m4", name)
     try:
         header, *rows = read_table(text, "V1")
-        names = [name.upper() for name in header]
-        count = sum(re.fullmatch(r"V\d+", name) is not None for name in names)
-        places = [names.index(f"V{i}") for i in range(1, count + 1)]
+        # The number in the name of each column, by the column's place.
+        numbers = {
+            place: int(name[1:])
+            for place, name in enumerate(header)
+            if re.fullmatch(r"[Vv]\d+", name)
+        }
+        if missing := {*range(1, len(numbers) + 1)}.difference(numbers.values()):
+            raise ValueError(f"the column V{min(missing)} is missing")
     except ValueError as error:
         raise UsageError(
             f"{path} cannot be read: {error}. The published file begins with the names "
@@ -167,15 +172,15 @@ def _read_m4(data_dir: str | Path, name: str, at_least: int) -> dict[str, np.nda
         ) from error
     table = {}
     for row in rows:
-        row += [""] * (len(header) - len(row))
-        series, *values = (row[place] for place in places)
+        # Short rows are padded with empty cells.
+        cells = {numbers[i]: x for i, x in enumerate(row) if x and i in numbers}
+        last = max(cells, default=1)
+        series, *values = (cells.get(number, "") for number in range(1, last + 1))
         if not re.fullmatch(r"W\d+", series):
             raise UsageError(
                 f"{path} has the row {series!r} among the series W1, W2, and so on: "
                 "delete it, or fetch the file again."
             )
-        while values and not values[-1]:  # short rows are padded
-            values.pop()
         try:
             table[series] = np.array(values, np.float64)
         except ValueError as error:

@@ -21,6 +21,7 @@ import tyro
 from rich.console import Console
 
 from experiments.errors import UsageError, check_among
+from experiments.limits import read_result
 from experiments.training.provenance import ROOT
 
 PAGE = "results.md"
@@ -218,7 +219,7 @@ def write(name: str, folder: Path, docs: Path) -> None:
     page = docs / PAGE
     text = page.read_text(encoding="utf-8")
     for table in run.tables:
-        written = (folder / f"{table}.md").read_text(encoding="utf-8")
+        written = read_result(folder / f"{table}.md")
         # Show only the command of the table's origin, which is in a comment.
         new = f"{written.partition('<!--')[0]}`{run.shown_command}`\n"
         text, count = block(name, table).subn(

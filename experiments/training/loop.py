@@ -7,6 +7,7 @@ One compiled program trains an algorithm with all learning rates and all seeds: 
 
 import functools
 import itertools
+import logging
 import math
 import pickle
 import time
@@ -22,7 +23,11 @@ import optax
 from jax import lax
 
 import decentral_jax as dj
+from decentral_jax._core.bounded_json import read_bytes
 from experiments.data.images import Dataset
+from experiments.limits import MAX_RESULT_BYTES, within_limit
+
+logger = logging.getLogger(__name__)
 
 AXIS = "workers"
 # Most iterations in a call of the compiled program. XLA on CPU frees some memory of a
@@ -103,7 +108,9 @@ def train(
     runs = jax.jit(start)(rates, _initial(setting.model, keys, x_train[:1]))
     curves, seconds = [], 0.0
     if unfinished is not None and unfinished.exists():
-        leaves, curves, seconds = pickle.loads(unfinished.read_bytes())
+        with within_limit(unfinished, "delete it, so that this part begins again"):
+            content = read_bytes(unfinished, MAX_RESULT_BYTES)
+        leaves, curves, seconds = pickle.loads(content)
         runs = jax.tree.unflatten(jax.tree.structure(runs), map(jnp.asarray, leaves))
         on_progress(len(curves) / setting.evaluations)
     batches = itertools.islice(_batches(setting), len(curves), None)
@@ -136,7 +143,11 @@ def _save(path: Path, runs: Any, curves: list, seconds: float) -> None:
     """Writes the state of training, from which `train` continues."""
     partial = path.with_suffix(".partial")
     leaves = jax.device_get(jax.tree.leaves(runs))
-    partial.write_bytes(pickle.dumps((leaves, curves, seconds)))
+    content = pickle.dumps((leaves, curves, seconds))
+    if len(content) > MAX_RESULT_BYTES:
+        logger.warning("training goes on, but its state is too large for %s", path)
+        return
+    partial.write_bytes(content)
     # Rename the complete file, so that an interruption leaves no broken one.
     partial.rename(path)
 

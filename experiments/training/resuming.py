@@ -15,7 +15,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from decentral_jax._core.bounded_json import check_size
+from decentral_jax._core.bounded_npz import open_npz
 from experiments.data import files
+from experiments.limits import MAX_RESULT_BYTES, within_limit
 from experiments.training.provenance import code
 
 
@@ -52,9 +55,11 @@ class Memory(NamedTuple):
                 elapsed = max(elapsed, arrays["seconds"])
             with partial.open("wb") as file:
                 np.savez(file, part_seconds=elapsed, **arrays)
+            with within_limit(partial, "run a smaller experiment"):
+                check_size(partial.stat().st_size, MAX_RESULT_BYTES)
             partial.rename(path)
             unfinished.unlink(missing_ok=True)
-        with np.load(path) as file:
+        with _open_part(path) as file:
             return {key: file[key] for key in file if key != "part_seconds"}
 
     def unfinished(self, name: str) -> Path:
@@ -65,9 +70,14 @@ class Memory(NamedTuple):
         """Returns the compute time of all parts, including interrupted runs."""
         total = 0.0
         for path in self.folder.glob("*.npz"):
-            with np.load(path) as file:
+            with _open_part(path) as file:
                 total += float(file["part_seconds"])
         return total
+
+
+def _open_part(path: Path) -> np.lib.npyio.NpzFile:
+    with within_limit(path, "delete it, so that it is computed again"):
+        return open_npz(path, MAX_RESULT_BYTES)
 
 
 def memory(options: Any) -> Memory:

@@ -237,7 +237,7 @@ def test_m4_missing_file_is_named(tmp_path: Path):
         (m4(TRAIN, {"W1": [1, "", *[2] * 9]}), "test.csv cannot be read .series W1"),
         (dict.fromkeys(m4(TRAIN, TEST), ",V1,V2\n1\n"), "train.csv has the row ''"),
         (m4({**TRAIN, "Total": TRAIN["W1"]}, TEST), "train.csv has the row 'Total'"),
-        (dict.fromkeys(m4(TRAIN, TEST), "V1,V2,V4\nW1,1,2\n"), "'V3' is not in list"),
+        (dict.fromkeys(m4(TRAIN, TEST), "V1,V2,V4\nW1,1,2\n"), "V3 is missing"),
         (m4(TRAIN, {}), "test.csv holds no series"),
         (m4(TRAIN, {"W1": TEST["W1"], "W3": TEST["W2"]}), "the series W2, W3: put"),
     ],

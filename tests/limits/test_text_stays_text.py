@@ -1,0 +1,107 @@
+"""Text of users and of other machines acts neither as a formula nor as an escape."""
+
+import csv
+import io
+import types
+
+import pytest
+from rich.console import Console
+
+import decentral_jax as dj
+from decentral_jax.peers.__main__ import table
+from experiments import report
+
+FORMULAS = ["=1+1", "+A1", "-elbo", "@SUM(A1)", "\t=1", " =1", "\r=1", "-1+1"]
+ODD_NAMES = [
+    "loss",
+    "loss ",
+    " loss",
+    "Loss",
+    "a\nb",
+    "a\r=1",
+    "'",
+    '"',
+    "1,5",
+    "",
+    "-1",
+]
+ESCAPES = ["\x1b[2J", "\x9b2J", "\x1b]0;title\x07", "\r", "\b", "\u202e"]
+
+
+def cells_of(path):
+    with path.open(newline="", encoding="utf-8") as file:
+        return list(csv.reader(file))
+
+
+def test_names_of_metrics_are_not_formulas(tmp_path):
+    with dj.metrics.CSV(tmp_path / "a.csv") as logger:
+        logger.log(1, dict.fromkeys(FORMULAS, -0.5))
+    header, row = cells_of(tmp_path / "a.csv")
+    assert header == ["step", *(f"'{name}" for name in FORMULAS)]
+    assert row == ["1", *["-0.5"] * len(FORMULAS)]
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("is_old", [False, True])
+def test_every_name_continues_in_its_own_column(tmp_path, is_old):
+    """The releases wrote all names as they were."""
+    path, names = tmp_path / "a.csv", [*FORMULAS, *ODD_NAMES]
+    metrics = {name: -1.0 - i for i, name in enumerate(names)}
+    if is_old:
+        with path.open("w", newline="", encoding="utf-8") as file:
+            csv.writer(file).writerows([["step", *names], [1, *metrics.values()]])
+    else:
+        with dj.metrics.CSV(path) as logger:
+            logger.log(1, metrics)
+    for step in 2, 3:
+        with dj.metrics.CSV(path, step - 1) as logger:
+            logger.log(step, dict(reversed(metrics.items())))
+    header, *rows = cells_of(path)
+    written = [*(f"'{name}" for name in FORMULAS), *ODD_NAMES]
+    assert header[1:] == [name.replace("\r", "\n") for name in written]
+    assert rows == [[str(step), *map(str, metrics.values())] for step in (1, 2, 3)]
+
+
+def test_two_metrics_never_share_a_column(tmp_path):
+    (tmp_path / "a.csv").write_text("STEP,LOSS\n1,0.5\n")
+    with (
+        dj.metrics.CSV(tmp_path / "a.csv", 1) as logger,
+        pytest.raises(ValueError, match="got Loss: log all"),
+    ):
+        logger.log(2, {"loss": 1, "Loss": 2})
+
+
+def test_notes_in_a_file_that_continues_stay_text(tmp_path):
+    (tmp_path / "a.csv").write_text("step;loss;note\n1;-inf;=1+1\n")
+    dj.metrics.CSV(tmp_path / "a.csv", 1).close()
+    assert cells_of(tmp_path / "a.csv")[1] == ["1", "-inf", "'=1+1"]
+
+
+def test_results_of_experiments_are_not_formulas(tmp_path, monkeypatch):
+    origin = {"command": 'compare --out a,=1+1;@A1,"=2"'}
+    monkeypatch.setattr(report, "provenance", lambda _: origin)
+    rows = [{"=name": text, "loss": "-0.5"} for text in FORMULAS if "\r" not in text]
+    report.Output(types.SimpleNamespace(out=tmp_path)).csv("a", rows)
+    comment, *lines = cells_of(tmp_path / "a.csv")
+    assert comment[1:] == ["'=1+1;'@A1", '\'"=2"']
+    assert lines == [["'=name", "loss"], *([f"'{x['=name']}", "-0.5"] for x in rows)]
+    assert report.read_csv(tmp_path / "a.csv") == rows
+
+
+def test_the_table_of_peers_spells_out_escapes():
+    metrics = {f"loss{escape}": 0.5 for escape in ESCAPES}
+    state = {"step": 1, "received": 0, "neighbors": {}, "metrics": metrics}
+    console = Console(file=io.StringIO(), width=300)
+    console.print(table({0: state}, {}, 1.0))
+    shown = console.file.getvalue()
+    assert r"loss\x1b[2J" in shown
+    assert shown.replace("\n", "").isprintable()
+
+
+def test_the_progress_bar_spells_out_escapes(capsys, monkeypatch):
+    monkeypatch.setattr("rich._console", Console(width=300))
+    with dj.metrics.ProgressBar(2) as bar:
+        bar.log(1, {f"[red]{escape}": 0.5 for escape in ESCAPES})
+    shown = capsys.readouterr().out
+    assert r"[red]\x1b[2J" in shown
+    assert shown.replace("\n", "").isprintable()
