@@ -1,10 +1,12 @@
 """The algorithms to choose from: one per family, with settings that suit the run."""
 
+import functools
 from typing import Any, NamedTuple
 
 import optax
 
 import decentral_jax as dj
+from decentral_jax.transforms._local_optimizer import OptimizerLike
 
 
 class Family(NamedTuple):
@@ -13,48 +15,102 @@ class Family(NamedTuple):
     name: str
     call: str  # "{period}" stands for the number of steps between exchanges
     longest: int = 1  # the longest period with which it trains well
-    suits: bool = True  # whether it suits the workers' data
+    exchanges: int = 10  # that a run should have, which limits the period
+    fewest_steps: int = 1  # the shortest run that it suits
+    # Whether the optimizer gets a worker's own gradient. Adam rescales that gradient,
+    # so on different data, the mean of the workers' steps is not 0 at the optimum.
+    local_steps: bool = False
     signs: bool = False  # whether workers compress their models to signs
     # Whether accelerators exchange alongside the computation of a step.
     overlaps: bool = False
 
 
-def families(n: int, rows: int, different_data: bool) -> list[Family]:
+# The sparse exchange for different data. It comes before the optimizer, which therefore
+# takes the same step on all workers.
+SPARSE = "dj.error_feedback(dj.compression.random_block(16))"
+# The same exchange after the optimizer, which suits SGD, but not Adam.
+SPARSE_SGD = "dj.ef_sgd(optimizer, dj.compression.random_block(16))"
+
+
+def families(
+    n: int, rows: int, different_data: bool, optimizer: OptimizerLike | None
+) -> list[Family]:
     """Returns the algorithms to choose from, in order of preference.
 
     Args:
       n: Number of workers.
       rows: Length of the longest leaf of the parameters.
       different_data: Whether the workers' data differ.
+      optimizer: The argument of `plan`.
     """
-    peers = f"one_peer_exponential({n})" if n & (n - 1) == 0 else f"base_graph({n}, 1)"
+    graph = f"one_peer_exponential({n})" if n & (n - 1) == 0 else f"base_graph({n}, 1)"
+    peers = f"dj.topology.{graph}"
     # The published outer momentum of 0.9 needs hundreds of exchanges.
     diloco = (
         "dj.diloco(optimizer, period={period}, outer=optax.sgd(0.7, 0.6, nesterov=True)"
     )
-    signs = "dj.error_feedback(dj.compression.bidirectional(dj.compression.sign()))"
-    sparse, ratio = ("ef_sgd", 16) if different_data else ("def_sgd", 64)
-    alike = not different_data
-    return [
+    streaming = (
+        f"{diloco}, fragments={min(2, rows)}, delay=1)"
+        "  # with workers.spmd(step, specialize=True)"
+    )
+    # As in benchmarks/network, which measures periods from 8 to 64. With full feedback,
+    # the error of the signs can grow until training diverges.
+    one_bit = (
+        f"{diloco}, exchange=dj.error_feedback("
+        "dj.compression.bidirectional(dj.compression.sign()), feedback=0.95))"
+    )
+    # The shortest run has two exchanges, after four steps each.
+    periodic = functools.partial(Family, longest=32, fewest_steps=8, local_steps=True)
+    common = [
         Family("all-reduce", "dj.all_reduce_sgd(optimizer)"),
         Family("half precision", 'dj.all_reduce_sgd(optimizer, wire_dtype="bfloat16")'),
-        Family("one-peer gossip", f"dj.d_psgd(optimizer, dj.topology.{peers})"),
-        Family("local SGD", "dj.local_sgd(optimizer, period={period})", 32, alike),
-        Family("DiLoCo", f"{diloco})", 32, alike),
-        Family(
-            "streaming DiLoCo",
-            f"{diloco}, fragments={min(2, rows)}, delay=1)"
-            "  # with workers.spmd(step, specialize=True)",
-            32,
-            alike,
-            overlaps=True,
-        ),
-        Family("1-bit DiLoCo", f"{diloco}, exchange={signs})", 100, alike, signs=True),
-        Family(
-            f"1 entry in {ratio}",
-            f"dj.{sparse}(optimizer, dj.compression.random_block({ratio}))",
+        Family("one-peer gossip", f"dj.d_psgd(optimizer, {peers})", local_steps=True),
+        periodic("local SGD", "dj.local_sgd(optimizer, period={period})"),
+        periodic("DiLoCo", f"{diloco})"),
+        periodic("streaming DiLoCo", streaming, overlaps=True),
+        # What the signs leave out arrives slowly, so they need many more exchanges.
+        periodic(
+            "1-bit DiLoCo",
+            one_bit,
+            longest=64,
+            exchanges=250,
+            fewest_steps=250 * 8,
+            signs=True,
         ),
     ]
+    # Random blocks with the ratio r have covered 99% of the entries after 5 r steps.
+    if not different_data:
+        sparse = "dj.def_sgd(optimizer, dj.compression.random_block(64))"
+        return [
+            *common,
+            Family("1 entry in 64", sparse, fewest_steps=5 * 64, local_steps=True),
+        ]
+    return [
+        *common,
+        Family("gradient tracking", f"dj.dsgt(optimizer, {peers})"),
+        Family("1 entry in 16", _sparse_call(optimizer), fewest_steps=5 * 16),
+    ]
+
+
+def _sparse_call(optimizer: OptimizerLike | None) -> str:
+    """Returns the call that sends one entry in 16, for different data."""
+    if optimizer is None:
+        # Released programs get this call, and may evaluate it with a learning rate.
+        return SPARSE_SGD
+    if isinstance(optimizer, optax.GradientTransformation):
+        return f"optax.chain({SPARSE}, optimizer)"
+    return f"optax.chain({SPARSE}, optax.sgd(optimizer))"
+
+
+def line_to_copy(call: str) -> str:
+    """Returns the line that constructs the algorithm of a call as `tx`."""
+    if call == SPARSE_SGD:
+        # The optimizer is unknown, so the line must suit all of them.
+        call = f"optax.chain({SPARSE}, optimizer)"
+    if SPARSE in call:
+        # Released programs find the line by its beginning, "tx = dj.".
+        return f"tx = {SPARSE}; tx = {call.replace(SPARSE, 'tx')}"
+    return f"tx = {call}"
 
 
 def construct(call: str, optimizer: Any) -> optax.GradientTransformation:

@@ -57,7 +57,9 @@ def measure(workers: Workers, *, size: int = 1_000_000, repeats: int = 3) -> Net
         raise ValueError(
             f"workers must be one per process, got {workers!r} for "
             f"{jax.process_count()} processes: a process cannot time the messages of "
-            "several workers separately."
+            "several workers separately. Start several processes, for example with "
+            "python -m decentral_jax.launch, call dj.initialize() in each, and pass "
+            "dj.Workers(jax.process_count())."
         )
     if n == 1:
         return Network(1.0, 0.0, 1)

@@ -43,14 +43,19 @@ class Network:
             raise ValueError(
                 "bandwidth and latency must be matrices [n, n], or numbers with "
                 f"num_workers, got shapes {np.shape(self.bandwidth)} and "
-                f"{np.shape(self.latency)} and num_workers={self.num_workers}."
+                f"{np.shape(self.latency)} and num_workers={self.num_workers}: pass, "
+                "for example, Network(bandwidth=125e6, num_workers=8), or matrices of "
+                "one shape without num_workers."
             )
         between = ~np.eye(n, dtype=bool)
         for name, lowest in (("bandwidth", 1e-300), ("latency", 0.0)):
             full = np.broadcast_to(np.asarray(getattr(self, name), np.float64), (n, n))
             if not (full[between] >= lowest).all():
                 kind = "positive" if name == "bandwidth" else "at least 0"
-                raise ValueError(f"{name} must be {kind} between all workers.")
+                raise ValueError(
+                    f"{name} must be {kind} between all workers, got "
+                    f"{full[between].min():g}: correct the entries off the diagonal."
+                )
             object.__setattr__(self, name, np.where(between, full, 0.0))
         if n > 1 and self.bandwidth.max() < 1000:
             raise ValueError(

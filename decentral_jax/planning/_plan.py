@@ -1,7 +1,9 @@
 """Compares algorithms by their time per step, and recommends one."""
 
+import contextlib
 import dataclasses
 import functools
+import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -11,18 +13,35 @@ import numpy as np
 import optax
 
 from decentral_jax._core.checks import check_int, check_interval
-from decentral_jax.planning._families import construct, families, usual
+from decentral_jax._core.wording import counted
+from decentral_jax.planning._families import (
+    SPARSE_SGD,
+    Family,
+    construct,
+    families,
+    line_to_copy,
+    usual,
+)
 from decentral_jax.planning._network import Network
-from decentral_jax.traffic import communication_costs
+from decentral_jax.traffic import CommunicationCosts, communication_costs
+
+logger = logging.getLogger(__name__)
 
 # A step is fast enough if it takes at most this many times its computation.
 FAST_ENOUGH = 1.1
 # Local steps between exchanges: the fewest in a short run, and those that save enough.
 PERIODS = 4, 16
-# Exchanges that a run needs.
-EXCHANGES = 10
 # Steps of a run of unknown length.
 LONG = 2**31
+# The errors by which an algorithm refuses parameters or an optimizer.
+REFUSALS = TypeError, ValueError, OverflowError
+
+ASSUMES_SIMILAR_DATA = (
+    "This plan assumes similar data on all workers.\n"
+    "For different data, pass different_data=True, or --different-data to the command."
+)
+NEEDS_SIMILAR_DATA = "on different data, local steps of Adam miss the optimum."
+NEEDS_OPTAX = "Use an optax optimizer, such as optax.sgd(0.1) or optax.adam(1e-3)."
 
 
 @dataclasses.dataclass(frozen=True)
@@ -39,7 +58,8 @@ class PlannedStep:
         least `exchange`.
       state: Bytes of optimizer state per worker; 0 for algorithms of your own.
       call: The call that constructs the algorithm, with your optimizer as `optimizer`;
-        empty for algorithms of your own.
+        empty for algorithms of your own. If `plan` got no optimizer, it is the call for
+        plain SGD.
     """
 
     name: str
@@ -55,13 +75,19 @@ class Plan(Sequence[PlannedStep]):
     """Predictions for several algorithms; `print` shows a table.
 
     Attributes:
-      steps: One entry per algorithm, in the order in which they were passed.
+      steps: One entry per algorithm that is not left out, in the order in which they
+        were passed.
       recommended: Name of the first algorithm whose step takes at most 1.1 times its
         computation, or of the fastest one.
+      left_out: Pairs of a name and a reason, for the algorithms that do not suit the
+        parameters, the optimizer, the data, or the length of the run.
+      note: What the advice assumes, if anything.
     """
 
     steps: tuple[PlannedStep, ...]
     recommended: str
+    left_out: tuple[tuple[str, str], ...] = ()
+    note: str = ""
 
     def __getitem__(self, index: Any) -> Any:
         return self.steps[index]
@@ -74,17 +100,26 @@ class Plan(Sequence[PlannedStep]):
         lines = [
             f"{'algorithm':<{width}}{'MB/step':>10}{'exchange, s':>13}{'step, s':>10}"
         ]
-        calls = [s.call for s in self.steps if s.call and s.name == self.recommended]
-        if calls:
+        call = {step.name: step.call for step in self.steps}.get(self.recommended)
+        if call:
             lines[0] += f"{'state, MB':>11}"
         for s in self.steps:
             lines.append(
                 f"{s.name:<{width}}{s.bytes_sent / 1e6:>10.3f}{s.exchange:>13.3f}"
                 f"{s.seconds:>10.3f}"
-                + f"{s.state / 1e6:>11.1f}" * bool(calls)
+                + f"{s.state / 1e6:>11.1f}" * bool(call)
                 + "  <- recommended" * (s.name == self.recommended)
             )
-        return "\n".join(lines + [f"tx = {call}" for call in calls])
+        names_by_reason: dict[str, list[str]] = {}
+        for name, reason in self.left_out:
+            names_by_reason.setdefault(reason, []).append(name)
+        for reason, names in names_by_reason.items():
+            lines += [f"Left out: {'; '.join(names)}", f"  Reason: {reason}"]
+        if self.note:
+            lines.append(self.note)
+        if call:
+            lines.append(line_to_copy(call))
+        return "\n".join(lines)
 
 
 def plan(
@@ -102,7 +137,11 @@ def plan(
 
     With `num_steps`, `different_data`, or `optimizer`, the plan compares one algorithm
     per family. It chooses their periods for the network and the run, and ends with the
-    call to copy. Without them, it compares seven algorithms by their time only.
+    call to copy. Without them, it compares seven algorithms by their time only, whether
+    or not they suit your data.
+
+    An algorithm that does not suit the arguments is left out of the table, and
+    `left_out` of the plan says why.
 
     Args:
       params: One worker's parameters: arrays or `jax.ShapeDtypeStruct`.
@@ -113,7 +152,14 @@ def plan(
       steps: Number of steps to average, by default one period of each algorithm.
       num_steps: Number of steps of the run. None means a long one.
       different_data: Whether the workers' data differ, such as in classes or users.
+        If so, the plan has only algorithms that average gradients before the optimizer.
       optimizer: Learning rate of plain SGD, or any optax optimizer, whose state counts.
+        With different data, an optimizer that reads the loss needs the mean of all
+        workers in training: `value=dj.average(loss)`.
+
+    Raises:
+      TypeError, ValueError: If an argument is invalid, or if no algorithm accepts the
+        parameters and the optimizer.
 
     Example:
       >>> import decentral_jax as dj, jax
@@ -134,14 +180,57 @@ def plan(
         if algorithms is not None:
             raise ValueError(
                 "num_steps, different_data, and optimizer choose among the library's "
-                "algorithms: leave them out, or algorithms."
+                "algorithms: leave them out, or leave out the argument algorithms."
             )
         return _advised(
             step, params, network, compute, num_steps, different_data, optimizer
         )
-    chosen = usual(network.num_workers) if algorithms is None else algorithms
-    planned = [step(name, tx) for name, tx in chosen.items()]
-    return Plan(tuple(planned), _fastest(planned, compute))
+    if algorithms is None:
+        return _compared(step, usual(network.num_workers), compute)
+    _check_algorithms(algorithms)
+    comparison = _compared(step, algorithms, compute)
+    # The caller has asked for these rows, and may never print the table.
+    for name, reason in comparison.left_out:
+        logger.warning("the plan leaves out %r: %s", name, reason)
+    return comparison
+
+
+def _check_algorithms(algorithms: object) -> None:
+    """Checks that the argument maps at least one name to a transformation."""
+    example = 'pass, for example, {"local": dj.local_sgd(0.1, period=8)}.'
+    if not isinstance(algorithms, Mapping):
+        raise TypeError(
+            "algorithms must map names to transformations, got a "
+            f"{type(algorithms).__name__}: {example}"
+        )
+    if not algorithms:
+        raise ValueError(
+            f"algorithms must hold at least one algorithm, got none: {example}"
+        )
+    for name, tx in algorithms.items():
+        if not hasattr(tx, "init") or not hasattr(tx, "update"):
+            raise TypeError(
+                f"algorithms must hold optax transformations, got {tx!r} for {name!r}: "
+                f"{example}"
+            )
+
+
+def _compared(
+    step: Callable[..., PlannedStep],
+    algorithms: Mapping[str, optax.GradientTransformation],
+    compute: float,
+) -> Plan:
+    """Compares algorithms by their time; `step` is `_step` with its first arguments."""
+    planned, errors = [], {}
+    for name, tx in algorithms.items():
+        try:
+            planned.append(step(name, tx))
+        except REFUSALS as error:
+            errors[name] = error
+    if not planned:
+        raise next(iter(errors.values()))
+    left_out = tuple((name, _reason(error)) for name, error in errors.items())
+    return Plan(tuple(planned), _fastest(planned, compute).name, left_out)
 
 
 def _advised(
@@ -162,7 +251,7 @@ def _advised(
     _, speed = network.measured.get("sign", (0.0, math.inf))
     compressed = 3 * sum(4 * np.size(x) for x in leaves) / speed
 
-    def predicted(family, period):
+    def predicted(family: Family, period: int) -> PlannedStep:
         call = family.call.format(period=period)
         tx = construct(call, 0.1 if optimizer is None else optimizer)
         overlap = compute * (family.overlaps and jax.default_backend() != "cpu")
@@ -171,10 +260,8 @@ def _advised(
         size = sum(x.size * x.dtype.itemsize for x in state)
         return dataclasses.replace(found, state=size, call=call)
 
-    # Algorithms with fewer than two exchanges in the run are of no use.
-    planned, suitable = [], []
-    for family in families(network.num_workers, rows, different_data):
-        longest = min(family.longest, max(run // EXCHANGES, PERIODS[0]))
+    def with_best_period(family: Family) -> PlannedStep:
+        longest = min(family.longest, max(run // family.exchanges, PERIODS[0]))
         period = min(longest, PERIODS[1])
         found = predicted(family, period)
         # Exchange only as rarely as the network requires.
@@ -182,17 +269,52 @@ def _advised(
         if period < longest and waits > allowed:
             needed = 1 + period * waits // allowed if allowed else longest
             found = predicted(family, int(min(longest, needed)))
-        planned.append(found)
-        suitable += [found] * (family.suits and longest <= max(run // 2, 1))
-    return Plan(tuple(planned), _fastest(suitable, compute))
+        return found
+
+    # What the plain all-reduce refuses is bad input, so its errors end the plan.
+    all_reduce, *others = families(network.num_workers, rows, different_data, optimizer)
+    planned = [with_best_period(all_reduce)]
+    left_out = []
+    for family in others:
+        if different_data and family.local_steps:
+            left_out.append((family.name, NEEDS_SIMILAR_DATA))
+        elif run < family.fewest_steps:
+            reason = (
+                f"too few exchanges in {counted(run, 'step')}; a run needs at least "
+                f"{family.fewest_steps} steps."
+            )
+            left_out.append((family.name, reason))
+        else:
+            try:
+                planned.append(with_best_period(family))
+            except REFUSALS as error:
+                left_out.append((family.name, _reason(error)))
+
+    best = _fastest(planned, compute)
+    note = "" if different_data else ASSUMES_SIMILAR_DATA
+    if best.call == SPARSE_SGD:
+        note = NEEDS_OPTAX
+        logger.warning(
+            "the plan has no optimizer, so the attribute call of its row %r is for "
+            "plain SGD, and misses the optimum with Adam: pass optimizer, or copy the "
+            "last line of the printed plan.",
+            best.name,
+        )
+    return Plan(tuple(planned), best.name, tuple(left_out), note)
 
 
-def _fastest(steps: Sequence[PlannedStep], compute: float) -> str:
-    """Returns the name of the first step that is fast enough, or of the fastest one."""
-    if not steps:
-        raise ValueError("algorithms must hold at least one algorithm, got none.")
+def _reason(error: Exception) -> str:
+    """Returns why an algorithm has refused the input."""
+    if isinstance(error, OverflowError):
+        # The message of JAX names neither the parameters nor a remedy.
+        return "a leaf has more entries than int32 can count: split it into several."
+    return str(error)
+
+
+def _fastest(steps: Sequence[PlannedStep], compute: float) -> PlannedStep:
+    """Returns the first step that is fast enough, or the fastest one."""
     fast = [step for step in steps if step.seconds <= FAST_ENOUGH * compute]
-    return (fast or sorted(steps, key=lambda step: step.seconds))[0].name
+    return (fast or sorted(steps, key=lambda step: step.seconds))[0]
 
 
 def _step(
@@ -210,8 +332,7 @@ def _step(
     Each exchange takes `compression` more seconds, and overlaps with the computation
     for `overlap` seconds.
     """
-    sizes = {"workers": network.num_workers}
-    costs = communication_costs(tx, params, steps, axis_sizes=sizes)
+    costs = _costs(tx, params, steps, network.num_workers)
     times = np.array(
         [
             sum(map(network.collective_seconds, cost.collectives))
@@ -221,3 +342,26 @@ def _step(
     )
     seconds = float(compute + np.maximum(times - overlap, 0).mean())
     return PlannedStep(name, costs.bytes_per_step, float(times.mean()), seconds)
+
+
+def _costs(
+    tx: optax.GradientTransformation, params: Any, steps: int | None, n: int
+) -> CommunicationCosts:
+    """Counts the traffic, with stand-ins for what `tx` requires besides gradients.
+
+    A transformation may refuse arguments that it does not require, or exchange them, so
+    it gets them only after it has failed without them.
+    """
+    count = functools.partial(
+        communication_costs, tx, params, steps, axis_sizes={"workers": n}
+    )
+    with contextlib.suppress(TypeError, ValueError):
+        return count()
+    # A function that computes gradients, as for `sam`.
+    with contextlib.suppress(TypeError, ValueError):
+        return count(grad_fn=lambda params, *_: params)
+    # The loss, as for `reduce_on_plateau`, or its function, as for `sophia`.
+    return count(
+        value=jax.ShapeDtypeStruct((), np.float32),
+        obj_fn=lambda params: optax.tree.norm(params, squared=True),
+    )

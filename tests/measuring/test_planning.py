@@ -160,7 +160,7 @@ def test_measured_collectives_replace_the_ring():
         slow.name: slow.exchange - fast.exchange
         for slow, fast in zip(
             *(
-                planning.plan(PARAMS, each, compute=100.0, num_steps=1000)
+                planning.plan(PARAMS, each, compute=100.0, num_steps=10_000)
                 for each in (network, free)
             ),
             strict=True,
@@ -191,7 +191,12 @@ def test_advice(name):
     )
     assert found.recommended == name
     (best,) = (step for step in found if step.name == name)
-    assert str(found).splitlines()[-1] == f"tx = {best.call}"
+    call = best.call
+    if options:
+        sparse = "dj.error_feedback(dj.compression.random_block(16))"
+        assert call == f"optax.chain({sparse}, optimizer)"
+        call = f"{sparse}; tx = optax.chain(tx, optimizer)"
+    assert str(found).splitlines()[-1] == f"tx = {call}"
     assert options or best.seconds <= 1.1 * compute
 
 
