@@ -124,6 +124,30 @@ def local_steps() -> str:
     )
 
 
+# What becomes of a change that a program makes to the parameters during a run, in
+# float32 and in bfloat16. The tests run these calls, and all other algorithms.
+REPLACED = {
+    "dj.diloco(0.1, period=4)": ("amplified", "amplified"),
+    "dj.slowmo(0.1, period=4)": ("amplified", "amplified"),
+    "dj.def_sgd(0.1, compressor)": ("amplified", "undone"),
+    "dj.def_a_sgd(0.1, compressor)": ("amplified", "undone"),
+    "dj.def_sgd(0.1, compressor, period=4)": ("undone", "undone"),
+    "dj.ef_sgd(0.1, compressor, period=4)": ("undone", "undone"),
+    'dj.ef_sgd(0.1, compressor, evaluate="averaged")': ("undone", "undone"),
+    "dj.sgd_ia(0.1, ratio=4)": ("undone", "undone"),
+    "dj.apam(0.1, trace)": ("undone", "undone"),
+    "dj.asynchronous(optax.sgd(0.1), trace)": ("undone", "undone"),
+    "dj.cser(0.1, compressor)": ("kept", "undone"),
+    "dj.sparta(0.1, compressor)": ("kept", "undone"),
+}
+
+
+def replaced() -> str:
+    """Returns what algorithms make of parameters that are replaced during a run."""
+    rows = [f"`{call}` | {' | '.join(outcomes)}" for call, outcomes in REPLACED.items()]
+    return table("algorithm | float32 | bfloat16", *rows, "all others | kept | kept")
+
+
 def compressors() -> str:
     """Returns how many times fewer bytes compressors send than a float32 all-reduce."""
     rows = []
@@ -187,6 +211,7 @@ TABLES = {
     "averages": averages,
     "gossip": gossip,
     "local_steps": local_steps,
+    "replaced": replaced,
     "compressors": compressors,
     "topologies": topologies,
 }

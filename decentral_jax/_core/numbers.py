@@ -48,6 +48,22 @@ def wide_copy(x: jax.typing.ArrayLike) -> jax.Array:
     return jnp.copy(wide(x))
 
 
+def starting_copy(copy: PyTree, params: PyTree, count: jax.typing.ArrayLike) -> PyTree:
+    """Returns a state's copy of the parameters, taken again if `count` is 0.
+
+    A program may load other weights between `init` and the first step. Entries that
+    still round to the parameters keep their further digits.
+    """
+    is_first = jnp.asarray(count) == 0
+
+    def take(z, p):
+        dtype = jnp.result_type(p)
+        is_taken = is_first if dtype == z.dtype else is_first & (z.astype(dtype) != p)
+        return lax.select(is_taken, jnp.asarray(p, z.dtype), z)
+
+    return jax.tree.map(take, copy, params)
+
+
 def fitted(value: float | jax.Array, x: jax.Array) -> float | jax.Array:
     """Returns a hyperparameter for use with `x`, without changing the dtype of `x`.
 

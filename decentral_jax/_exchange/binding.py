@@ -13,6 +13,7 @@ Results of branches are marked as varying over the mesh axes, so that the branch
 
 import contextlib
 import dataclasses
+import functools
 import math
 from collections.abc import Callable, Sequence
 from typing import Self, TypeVar
@@ -185,22 +186,28 @@ class BoundAxis:
     def switch_in_turn(
         self,
         period: int,
-        turns: Sequence[int],
+        actions: Sequence[tuple[int, Callable[..., PyTree]]],
         count: jax.typing.ArrayLike,
-        branches: Sequence[Callable[..., PyTree]],
         *operands: PyTree,
     ) -> PyTree:
-        """Runs `branches[i]` if step `count` is step `turns[i]` of its period.
+        """Runs each action `(turn, act)` if step `count` is step `turn` of its period.
 
-        Returns the new operands, or the given ones if no branch has its turn.
+        Each `act` returns new operands. Those of one step run in their order, in one
+        branch. A step without any returns the given operands.
         """
-        if period == 1:
-            return branches[0](*operands)
-        step = self.unvmap(count) % period
-        due = ((step == turn % period).astype(jnp.int32) for turn in turns)
-        which = sum(i * x for i, x in enumerate(due, 1))
 
-        branches = [lambda *operands: operands, *branches]
+        def run(step, *operands):
+            for turn, act in actions:
+                if turn % period == step:
+                    operands = act(*operands)
+            return operands
+
+        if period == 1:
+            return run(0, *operands)
+        steps = list(dict.fromkeys(turn % period for turn, _ in actions))
+        now = self.unvmap(count) % period
+        which = sum(i * (now == x).astype(jnp.int32) for i, x in enumerate(steps, 1))
+        branches = [functools.partial(run, step) for step in (None, *steps)]
         return lax.switch(which, self.marked(branches), *operands)
 
 

@@ -38,6 +38,7 @@ def ef_sgd(
     *,
     period: int = 1,
     feedback: float | jax.Array = 1.0,
+    evaluate: Evaluate = "shared",
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
@@ -45,6 +46,10 @@ def ef_sgd(
 
     :math:`x \leftarrow x - \frac1n \sum_i C(p_i)`, where :math:`p_i = e_i + \gamma g_i`
     and :math:`e_i \leftarrow p_i - C(p_i)`. See `dj.error_feedback`.
+
+    With a `period`, the model :math:`x` lacks the steps since the last exchange. Train
+    for a multiple of `period` steps, or pass `evaluate="averaged"`, which includes all
+    that has not been sent.
 
     References:
       Karimireddy et al., "Error Feedback Fixes SignSGD", ICML 2019, Algorithm 2.
@@ -54,7 +59,12 @@ def ef_sgd(
       >>> tx = dj.ef_sgd(0.1, dj.compression.sign())
     """
     feed = transforms.error_feedback(
-        compressor, period=period, feedback=feedback, seed=seed, axis_name=axis_name
+        compressor,
+        period=period,
+        feedback=feedback,
+        evaluate=evaluate,
+        seed=seed,
+        axis_name=axis_name,
     )
     return optax.chain(local_optimizer(optimizer), feed)
 
@@ -72,7 +82,8 @@ def def_sgd(
 ) -> Optimizer:
     r"""Detached error feedback, DEF.
 
-    `dj.ef_sgd` with gradients at :math:`x - \lambda e_i`. See `dj.error_feedback`.
+    `dj.ef_sgd` with gradients at :math:`x - \lambda e_i`. See `dj.error_feedback`, and
+    `dj.ef_sgd` for training that ends within a `period`.
 
     References:
       Xu & Huang, "Detached Error Feedback", ICML 2022, Algorithm 1.

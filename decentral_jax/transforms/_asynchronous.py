@@ -15,7 +15,14 @@ from decentral_jax._core.checks import (
     check_optimizer,
     check_static,
 )
-from decentral_jax._core.numbers import PyTree, advance, fitted, wide, wide_copy
+from decentral_jax._core.numbers import (
+    PyTree,
+    advance,
+    fitted,
+    starting_copy,
+    wide,
+    wide_copy,
+)
 from decentral_jax._core.wording import counted
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.packing import ALL_REDUCE_BUCKET_BYTES, mapped_packed
@@ -46,7 +53,8 @@ class AsynchronousState(NamedTuple):
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
         """Returns the master's iterate, or the model that its optimizer evaluates."""
-        return optax.tree.cast_like(evaluated(self.inner, self.master), params)
+        master = starting_copy(self.master, params, self.count)
+        return optax.tree.cast_like(evaluated(self.inner, master), params)
 
 
 def asynchronous(
@@ -111,6 +119,7 @@ def asynchronous(
                 f"{axis_name!r} has {axis.size}."
             )
         me, k = axis.index, axis.unvmap(state.count)
+        state = state._replace(master=starting_copy(state.master, params, k))
         # The entries of the trace for this tick; after its end, those of the last tick.
         tick, over = jnp.minimum(k, len(trace) - 1), k >= len(trace)
         worker = jnp.asarray(trace.workers)[tick]

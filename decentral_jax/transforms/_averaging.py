@@ -21,7 +21,9 @@ from decentral_jax._core.checks import (
 from decentral_jax._core.numbers import (
     PyTree,
     advance,
+    cast_like,
     covered,
+    starting_copy,
     weighted,
     wide,
     wide_copy,
@@ -126,14 +128,21 @@ def average_parameters(
     The `update` accepts the keyword argument `active`, a boolean per worker, which
     matters only in the steps that send. Without a topology, the average is then that of
     the active workers, or of all if there are none, and all workers adopt it, as in
-    federated averaging; but updates cannot repair a worker's parameters that are inf or
-    NaN. With a topology, see `dj.mix`.
+    federated averaging. With a topology, see `dj.mix`.
+
+    A worker that has diverged adopts the average by an update, which is rounded like
+    its own large parameters. With `outer`, `delay`, or `wire_dtype`, its next step
+    removes this error, if it also gets `active`. Plain averaging keeps no model to
+    compare with: leave the worker out of one more exchange, or pass
+    `outer=optax.sgd(1.0)`. With `blend`, the worker keeps a part of its parameters, and
+    updates cannot repair those that are inf or NaN.
 
     Place it last in a chain. With a ring all-reduce, each worker sends `2 (n - 1) / n`
     times the bytes of the parameters per period; with a topology, as many copies as it
     has neighbors, in at least float32 if there is an outer optimizer. With `outer`,
     `delay`, `blend`, `exchange`, or, without a topology, `wire_dtype`, all workers must
-    start from the same parameters, and each keeps one copy of them, at least float32.
+    take their first step from the same parameters, and each keeps one copy of them, at
+    least float32.
 
     Args:
       period: :math:`H`, number of steps between two exchanges.
@@ -201,19 +210,34 @@ def average_parameters(
         earlier = (count - 1) // period  # exchanges of each part
         exchanged = partial(outer_step.update, number=earlier, active=active)
         rule = _Rule(exchanged, blend if blends else None)
-        steps = [(0, rule.average_models if plain else rule.meet)]
+
+        def of_parts(act, later=0):
+            """Returns an action for each part, `later` steps after its turn."""
+            return [
+                (turn + later, partial(part.change, act, params))
+                for turn, part in zip(turns, parts, strict=True)
+            ]
+
+        def begin(updates, start, states):
+            return updates, starting_copy(start, params, state.count), states
+
+        # Only the first step of a period asks whether it is the first of the run. Other
+        # local steps do not touch the common model, and the branches still repeat.
+        actions = [] if plain else [(1, begin)]
+        if active is not None and not plain and not blends:
+            actions += of_parts(rule.catch_up, 1)
         if delay:
             # What `count - 1` steps have led to is sent alongside this step.
-            steps = [(delay - 1, rule.send), (0, rule.arrive)]
+            stages = [actions + of_parts(rule.send, 1 - delay), of_parts(rule.arrive)]
+        else:
+            stages = [actions + of_parts(rule.average_models if plain else rule.meet)]
         start: Any = state.start
         stacks = stacks_outer and isinstance(start, Stacks)
         states = start.how.stacked(state.outer) if stacks else state.outer
         given = optax.tree.cast_like(updates, params), start, states
-        for ahead, act in steps:
-            branches = [partial(part.change, act, params) for part in parts]
-            when = [turn - ahead for turn in turns]
-            axis = WorkerAxis.bind(axis_name)
-            given = axis.switch_in_turn(period, when, count, branches, *given)
+        axis = WorkerAxis.bind(axis_name)
+        for stage in stages:
+            given = axis.switch_in_turn(period, stage, count, *given)
         updates, start, states = given
         return updates, kind(count, start, states, state.covers)
 
@@ -321,6 +345,19 @@ class _Rule(NamedTuple):
             return (z - wide(p)).astype(p.dtype)
 
         return jax.tree.map(update, updates, params, start), start, state
+
+    def catch_up(self, updates, params, start, state):
+        """Adds what the adoption in the previous step has lost to rounding.
+
+        For a worker that has diverged, x + (z - x) is far from z. Its next displacement
+        would count the difference as progress.
+        """
+
+        def update(u, p, z):
+            return (wide(u) + (wide(z) - wide(p))).astype(p.dtype)
+
+        common = cast_like(start, params)
+        return jax.tree.map(update, updates, params, common), start, state
 
     def advance(self, updates, params, start, state):
         """Moves the common model by the mean of the workers' displacements."""

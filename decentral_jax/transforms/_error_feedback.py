@@ -24,6 +24,7 @@ from decentral_jax._core.numbers import (
     fitted,
     is_narrow,
     sendable,
+    starting_copy,
     wide,
     wide_copy,
     wide_zeros,
@@ -72,7 +73,8 @@ class DetachedState(NamedTuple):
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
         """Returns the model to evaluate, before averaging over workers."""
-        return optax.tree.cast_like(self.shared, params)
+        shared = starting_copy(self.shared, params, self.count)
+        return optax.tree.cast_like(shared, params)
 
 
 class AveragedState(DetachedState):
@@ -80,11 +82,12 @@ class AveragedState(DetachedState):
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
         """Returns the model to evaluate, before averaging over workers."""
+        shared = starting_copy(self.shared, params, self.count)
         residual = self.residual
         if not jax.tree.leaves(residual):
-            residual = _between(self.shared, params, self.detach)
+            residual = _between(shared, params, self.detach)
         return jax.tree.map(
-            lambda x, e, y: (x + e).astype(y.dtype), self.shared, residual, params
+            lambda x, e, y: (x + e).astype(y.dtype), shared, residual, params
         )
 
 
@@ -136,7 +139,8 @@ def error_feedback(
       feedback: :math:`\phi`, in (0, 1]. A value below 1 is partial error feedback.
       evaluate: Model that `dj.eval_params` returns: "shared" is :math:`x`; "averaged"
         is :math:`x + \frac1n \sum_i p_i`, which includes everything not yet sent, as in
-        DEF-A.
+        DEF-A. Only exchanges change :math:`x`: if training ends within a `period`,
+        "shared" lacks the steps since the last one.
       seed: Seed for the compressor's random numbers.
       axis_name: Name of the worker axis.
 
@@ -288,15 +292,25 @@ def _update_detached(
     def accumulated(residual, us):
         return jax.tree.map(lambda e, u: fitted(weight, e) * e + u, residual, us)
 
+    def begin(shared):
+        return starting_copy(shared, params, state.count)
+
     def alone(us, shared, residual, memory):
+        # Only the first step of a period asks whether it is the first of the run.
+        shared = axis.cond_every(rule.period, state.count, begin, lambda x: x, shared)
         return us, shared, accumulated(residual, us), memory
 
     def send(us, shared, residual, memory):
         if rule.selection is not None and not keeps_residual:
+            # Without a branch, every step would write all entries of the shared model.
+            is_first = axis.unvmap(state.count) == 0
+            shared = axis.uniform_cond(is_first, begin, lambda x: x, shared)
             stacks, unstack = _stacked(rule, state, axis, us, shared, params)
             keys, us, xs, ys = stacks
             moved, shared = _send_detached(rule, keys, us, xs, ys, axis)
             return unstack(moved), unstack(shared), residual, memory
+        if rule.period == 1:
+            shared = begin(shared)
         # p = phi e + u, with the residual from the state or from the parameters.
         if not keeps_residual:
             residual = _between(shared, params, rule.detach)

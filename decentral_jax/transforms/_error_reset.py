@@ -12,6 +12,7 @@ from decentral_jax._core.numbers import (
     advance,
     cast_like,
     is_narrow,
+    starting_copy,
     wide,
     wide_copy,
     wide_zeros,
@@ -100,11 +101,12 @@ def error_reset(
             return rest, shared, memory
 
         # Every step: average the compressed updates, and add the rest to the error.
-        given = jax.tree.map(wide, updates), state.shared, state.memory[0]
+        before = starting_copy(state.shared, params, state.count)
+        given = jax.tree.map(wide, updates), before, state.memory[0]
         rest, shared, memory = synchronize(compressor, keys[0], *given)
         # In float32 the error is the difference of two models, and is not kept.
         keeps_error = is_narrow(params)
-        error = state.error if keeps_error else optax.tree.sub(params, state.shared)
+        error = state.error if keeps_error else optax.tree.sub(params, before)
         error = jax.tree.map(jnp.add, rest, error)
 
         # Every `period` steps: average the compressed errors, too.

@@ -20,6 +20,7 @@ from decentral_jax._core.numbers import (
     cast_like,
     covered,
     sent_dtypes,
+    starting_copy,
     wide,
     wide_copy,
     wide_zeros,
@@ -189,10 +190,12 @@ def exact_diffusion(
             "leave it out."
         )
 
+    # A narrow message must not hold whole models: begin at the common one.
+    copies_params = averages and wire_dtype is not None
+
     def init_fn(params):
         zeros = jax.tree.map(wide_zeros, params)
-        # A narrow message must not hold whole models: begin at the common one.
-        start = wide_zeros if wire_dtype is None else wide_copy
+        start = wide_copy if copies_params else wide_zeros
         mean = jax.tree.map(start, params) if averages else ()
         return ExactDiffusionState(jnp.zeros([], jnp.int32), zeros, mean)
 
@@ -205,8 +208,19 @@ def exact_diffusion(
             axis = bind(axis_name, topology)  # checks its size
         adapt_first = order == "adapt_then_combine"
 
+        def begin(mean):
+            return starting_copy(mean, params, state.count)
+
+        def alone(correction, mean):
+            # Only the first step of a period asks whether it is the first of the run.
+            if copies_params:
+                mean = axis.cond_every(period, state.count, begin, lambda x: x, mean)
+            return correction, mean, correction
+
         def exchange(correction, mean):
             """Returns the new correction and mean, and how far to move besides u."""
+            if copies_params and period == 1:
+                mean = begin(mean)
             # Mix x + u + c or x, in at least float32.
             exchanged = jax.tree.map(wide, params)
             if adapt_first:
@@ -233,7 +247,7 @@ def exact_diffusion(
         count = advance(state.count, period)
         given = state.correction, state.mean
         correction, mean, moved = axis.cond_every(
-            period, count, exchange, lambda c, mean: (c, mean, c), *given
+            period, count, exchange, alone, *given
         )
         updates = jax.tree.map(
             lambda u, c, x: (wide(u) + c).astype(x.dtype), updates, moved, params

@@ -3,10 +3,11 @@
 from typing import NamedTuple
 
 import jax
+import jax.numpy as jnp
 import optax
 
 from decentral_jax._core.checks import check_interval
-from decentral_jax._core.numbers import fitted, wide, wide_copy
+from decentral_jax._core.numbers import cast_like, fitted, wide, wide_copy
 from decentral_jax.transforms._checked import checked
 
 __all__ = ["IterateAveragingState", "iterate_averaging"]
@@ -20,7 +21,28 @@ class IterateAveragingState(NamedTuple):
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
         """Returns the average x."""
-        return optax.tree.cast_like(self.average, params)
+        return optax.tree.cast_like(_beginning_at(self, params).average, params)
+
+
+def _beginning_at(
+    state: IterateAveragingState, params: optax.Params
+) -> IterateAveragingState:
+    """Returns the state with any weights that a program has loaded after `init`.
+
+    No counter tells the first step. But wherever x equals z, as it does after `init`,
+    the parameters equal both, unless they have been replaced.
+    """
+
+    def is_replaced(x, z, rounded, y):
+        return (x == z) & (rounded != y)
+
+    def take(replaced, copy, y):
+        return jnp.where(replaced, jnp.asarray(y, copy.dtype), copy)
+
+    rounded = cast_like(state.average, params)
+    replaced = jax.tree.map(is_replaced, *state, rounded, params)
+    copies = (jax.tree.map(take, replaced, copy, params) for copy in state)
+    return IterateAveragingState(*copies)
 
 
 def iterate_averaging(
@@ -59,14 +81,19 @@ def iterate_averaging(
         return IterateAveragingState(*copies)
 
     def update_fn(updates, state, params, **extra_args):
+        state = _beginning_at(state, params)
         # The iterate z and its average x, in at least float32.
         z = jax.tree.map(lambda z, u: z + u.astype(z.dtype), state.iterate, updates)
         x = jax.tree.map(lambda x, z: x + fitted(delta, x) * (z - x), state.average, z)
 
-        def move(x, z, y):
-            return ((x + fitted(detach, x) * (z - x)) - wide(y)).astype(y.dtype)
+        def move(target, y):
+            return (wide(target) - wide(y)).astype(y.dtype)
 
-        return jax.tree.map(move, x, z, params), IterateAveragingState(x, z)
+        # Round the target first: a rounded move could end at its other neighbor, and
+        # the parameters would then look replaced.
+        target = jax.tree.map(lambda x, z: x + fitted(detach, x) * (z - x), x, z)
+        updates = jax.tree.map(move, cast_like(target, params), params)
+        return updates, IterateAveragingState(x, z)
 
     return checked(
         *("iterate_averaging", init_fn, update_fn),

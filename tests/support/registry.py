@@ -66,6 +66,15 @@ class Algorithm(NamedTuple):
     sent: tuple[float, ...] | None = None
     # Calls of `update` per step of the optimizer, whose schedules count its own steps
     calls: int = 1
+    # What becomes of a change that a program makes to float32 parameters during a run:
+    # "kept", "undone", or "amplified"
+    replaced: str = "kept"
+    # Whether equal models stay equal without gradients. If not, only their mean stays.
+    rests: bool = True
+    # Whether `update` takes `active`, on a symmetric graph without negative weights
+    takes_active: bool = False
+    # Whether a worker that was left out returns with nothing of its earlier steps
+    forgets: bool = False
 
     def optimizer(self, learning_rate, inject=lambda make: make):
         """Each worker's optimizer, from a rate or a schedule over calls of `update`."""
@@ -764,4 +773,31 @@ VARIANTS = (
     "apam_delayed",
     "qg_dsgdm_schedule",
 )
-ALGORITHMS |= {name: ALGORITHMS[name]._replace(variant=True) for name in VARIANTS}
+
+
+def _mark(*names, **fields):
+    """Sets fields of some algorithms."""
+    ALGORITHMS.update({name: ALGORITHMS[name]._replace(**fields) for name in names})
+
+
+_mark(*VARIANTS, variant=True)
+_mark(
+    *("ef_sgd_random_k_period", "def_sgd_top_k_period", "sgd_ia"),
+    *("apam", "apam_delayed", "ringmaster", "ringleader"),
+    replaced="undone",
+)
+_mark(
+    *("def_sgd_block", "def_a_sgd", "partial_feedback", "slowmo"),
+    *("diloco", "diloco_fragments", "diloco_streaming", "noloco", "noloco_streaming"),
+    replaced="amplified",
+)
+# Public models start at 0, and each worker rounds its own at random.
+_mark("choco_sgd_quantize", rests=False)
+_mark(
+    *("d_psgd", "d_psgd_atc", "d_psgd_complete", "d_psgd_atc_schedule"),
+    *("dsgt", "dsgt_atc", "dsgt_schedule", "detag", "detagm", "detagm_phase_end"),
+    *("choco_sgd_top_one", "choco_sgd_quantize", "choco_sgd_cta", "beer", "beer_top_k"),
+    *("local_sgd", "fed_prox", "diloco_streaming", "noloco", "noloco_streaming"),
+    takes_active=True,
+)
+_mark("slowmo", "diloco", "diloco_fragments", takes_active=True, forgets=True)

@@ -1,0 +1,189 @@
+"""Programs replace parameters: before the first step, and in the middle of a run."""
+
+import importlib
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import decentral_jax as dj
+from tests.support.given_gradients import (
+    INITIAL,
+    STEPS,
+    WEIGHTS,
+    noise,
+    registered,
+    runner,
+)
+from tests.support.registry import ALGORITHMS
+
+BLOCK = dj.compression.random_block(2)
+ONE_BIT = dj.compression.bidirectional(dj.compression.sign())
+# Options that the registry lacks, with which a state copies the parameters.
+OTHERS = {
+    "period 1": dj.diloco(0.1, period=1),
+    "a fragment in each step": dj.diloco(0.1, period=2, fragments=2),
+    "sent in the first step": dj.diloco(0.1, period=3, delay=2),
+    "one bit": dj.diloco(0.1, period=3, exchange=dj.error_feedback(ONE_BIT)),
+    "narrow local_sgd": dj.local_sgd(0.1, period=3, wire_dtype="bfloat16"),
+    "narrow scaffold": dj.scaffold(0.1, period=3, wire_dtype="bfloat16"),
+    "narrow scaffold, period 1": dj.scaffold(0.1, period=1, wire_dtype="bfloat16"),
+    "small detach": dj.def_sgd(0.1, BLOCK, detach=0.01),
+    "no average": dj.sgd_ia(0.1, ratio=1),
+    "accumulated": dj.accumulate(dj.diloco(0.1, period=2), 3),
+}
+# A step at which no message of the registry's algorithms is under way.
+MIDDLE = 16
+
+
+def cases(*quick):
+    """All algorithms in both dtypes. The quick run has some in float32."""
+    return [
+        pytest.param(
+            name, dtype, marks=[pytest.mark.quick] * (name in quick and not narrow)
+        )
+        for name in ALGORITHMS
+        for narrow, dtype in enumerate(["float32", "bfloat16"])
+    ]
+
+
+def assert_init_takes_only_shapes(run):
+    loaded_after = run(noise(), initial=INITIAL)
+    jax.tree.map(np.testing.assert_array_equal, loaded_after, run(noise()))
+    np.testing.assert_array_equal(loaded_after.first[0], WEIGHTS)
+
+
+@pytest.mark.parametrize(("name", "dtype"), cases("diloco", "def_sgd_block", "sgd_ia"))
+def test_weights_loaded_after_init(name, dtype):
+    assert_init_takes_only_shapes(registered(name, dtype))
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.parametrize("name", OTHERS)
+def test_weights_loaded_after_init_with_other_options(name, dtype):
+    assert_init_takes_only_shapes(runner(OTHERS[name], dtype=dtype))
+
+
+@pytest.mark.parametrize(("name", "dtype"), cases("diloco"))
+def test_zero_gradients_move_nothing(name, dtype):
+    run = registered(name, dtype)(0 * noise(), initial=INITIAL)
+    tolerance = 1e-5 if dtype == "float32" else 2e-2
+    path = run.path if ALGORITHMS[name].rests else run.path.mean(0)
+    assert np.abs(path - WEIGHTS).max() < tolerance
+    assert np.abs(run.last - WEIGHTS).max() < tolerance
+
+
+def outcome(run):
+    """Returns what becomes of a change of all parameters by 1."""
+    change = (run(noise(), shifted=MIDDLE).last - run(noise()).last).mean()
+    if change > 1.2:
+        return "amplified"
+    return {0.0: "undone", 1.0: "kept"}.get(round(change, 1), f"times {change}")
+
+
+@pytest.fixture
+def documented(monkeypatch):
+    """The outcomes that the page of the algorithms lists, by call."""
+    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "docs")
+    return importlib.import_module("generate").REPLACED
+
+
+@pytest.mark.parametrize(("name", "dtype"), cases("diloco"))
+def test_parameters_replaced_during_a_run(name, dtype, documented):
+    """The registry says what happens, and the page lists all but "kept", too."""
+    algorithm, found = ALGORITHMS[name], outcome(registered(name, dtype))
+    if dtype == "float32":
+        assert found == algorithm.replaced
+    call = f"dj.{algorithm.build.__name__}("
+    if found != "kept" and algorithm.build.__name__ in dj.__all__:
+        rows = [row for text, row in documented.items() if text.startswith(call)]
+        assert found in [row[dtype == "bfloat16"] for row in rows]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_the_page_says_what_its_calls_do(dtype, documented):
+    trace = dj.traces.round_robin(8, 200)
+    names = {"dj": dj, "optax": optax, "compressor": BLOCK, "trace": trace}
+    found = {
+        call: outcome(runner(eval(call, names), dtype=dtype)) for call in documented
+    }
+    assert found == {call: row[dtype == "bfloat16"] for call, row in documented.items()}
+
+
+@pytest.mark.parametrize(("name", "dtype"), cases("diloco"))
+def test_a_new_state_keeps_replaced_parameters(name, dtype):
+    """This is the remedy that the page names."""
+    run = registered(name, dtype)(0 * noise(), shifted=MIDDLE, restarted=MIDDLE)
+    assert np.abs(run.last - WEIGHTS - 1).max() < (1e-5 if dtype == "float32" else 5e-2)
+
+
+@pytest.mark.parametrize("name", ["period 1", "small detach", "no average"])
+def test_a_state_keeps_digits_that_the_parameters_lack(name):
+    """A program may call `init` in float32, and train a rounded copy."""
+    exact = jnp.full((2, 4), 0.3)
+    params, tx = exact.astype("bfloat16"), OTHERS[name]
+
+    def worker(exact, params):
+        state = tx.update(jnp.zeros_like(params), tx.init(exact), params)[1]
+        return jax.tree.leaves(state)
+
+    leaves = jax.vmap(worker, axis_name="workers")(exact, params)
+    assert any(np.array_equal(leaf, exact) for leaf in leaves)
+
+
+def test_small_steps_add_up_without_an_average():
+    """With `ratio=1`, rounded parameters must never look like replaced ones."""
+    run = runner(dj.sgd_ia(1.0, ratio=1), dtype="bfloat16")
+    for gradient in np.arange(129, 256) / 2**20:
+        last = run(np.full_like(noise(), gradient)).last[0]
+        expected = (WEIGHTS - STEPS * gradient).astype(jnp.bfloat16)
+        np.testing.assert_array_equal(last, np.float64(expected))
+
+
+@pytest.mark.parametrize("name", ["diloco", "ef_sgd", "scaffold"])
+def test_specialized_loops_take_the_copy_in_a_branch(name):
+    """Many periods in one loop need no conditional, and few steps read the copy."""
+    tx = {
+        "diloco": dj.diloco(0.1, period=4),
+        "ef_sgd": dj.ef_sgd(0.1, BLOCK, period=4),
+        "scaffold": dj.scaffold(0.1, period=4, wire_dtype="bfloat16"),
+    }[name]
+
+    def step(carry, _=None):
+        params, state = carry
+        updates, state = tx.update(jnp.zeros_like(params), state, params)
+        return (optax.apply_updates(params, updates), state), None
+
+    def loop(carry):
+        return jax.lax.scan(step, carry, length=100)[0]
+
+    workers = dj.Workers(2, devices=jax.devices()[:1])
+    loaded = jnp.ones(4, jnp.bfloat16)
+    carry = workers.replicate((loaded, tx.init(0 * loaded)))
+    specialized = workers.spmd(loop, specialize=True)
+    assert "stablehlo.case" not in specialized.lower(carry).as_text()
+    np.testing.assert_array_equal(np.float32(specialized(carry)[0]), 1)
+    # Of the local steps, only the first of a period compares parameters.
+    one = workers.spmd(step, specialize=True)
+    compares = []
+    for _ in range(3):
+        lines = one.lower(carry).as_text().splitlines()
+        compares.append(any("compare" in x and "xbf16>" in x for x in lines))
+        carry, _ = one(carry)
+    assert compares == [True, False, False]
+
+
+@pytest.mark.parametrize("build", [dj.ef_sgd, dj.def_sgd])
+def test_the_averaged_model_includes_a_partial_period(build):
+    def run(**options):
+        tx = build(0.1, dj.compression.identity(), period=50, **options)
+        return runner(tx)(np.ones_like(noise()))
+
+    shared, averaged = run(), run(evaluate="averaged")
+    np.testing.assert_array_equal(averaged.path, shared.path)
+    np.testing.assert_allclose(shared.last[0], WEIGHTS - 10, atol=1e-4)
+    np.testing.assert_allclose(averaged.last[0], WEIGHTS - 12, atol=1e-4)
