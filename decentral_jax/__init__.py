@@ -7,6 +7,7 @@ import importlib
 from typing import Any
 
 from decentral_jax import algorithms, compression, topology, traces, transforms
+from decentral_jax._core.moved import keep_old_paths
 from decentral_jax._core.version import __version__ as __version__
 from decentral_jax._core.wording import fail
 from decentral_jax.algorithms import *
@@ -59,6 +60,8 @@ __all__ = [
 ]
 __all__ += algorithms.__all__
 __all__ += transforms.__all__
+
+keep_old_paths()
 
 # Modules that many programs do not need, imported at their first use.
 _LATER = "checkpoints", "data", "engine", "metrics", "peers", "planning", "testing"
