@@ -8,7 +8,7 @@ docs/compression.md.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 import jax
@@ -135,7 +135,8 @@ class Codec:
         self, key: jax.Array, leaves: Leaves, memory: PyTree, exchange: Exchange
     ) -> tuple[Leaves, Leaves, PyTree]:
         """Sends payloads and averages them; see `Compressor.average`."""
-        keys, arrays, payloads, decode, unstack = encoded(self, key, leaves, exchange)
+        found = encoded(self, key, leaves, exchange)
+        payloads, decode = found.payloads, found.decode
         # Linear: one all-reduce of the payloads, one decompression.
         if self.linear and is_narrow(payloads):
             # The rounding of the mean is an error to be fed back, too. Without the
@@ -151,33 +152,39 @@ class Codec:
             own, means = decode(payloads), decode(exchange.mean(payloads))
         # Not linear: gather all payloads, and decompress those of one worker at a time,
         # so that only one dense copy of the leaves exists besides the sum.
+        elif is_modified(self):
+            own, means = decode(payloads), _mean_of_decoded(found, exchange)
         else:
-            restore = each(lambda _, payload, x: self._own(payload, x))
-            own = list(map(restore, keys, payloads, arrays))
-            arrived = exchange.gather(payloads)
-            add_one = each(lambda _, total, payload, x: self._add(total, payload, x))
-
-            def add(j, sums):
-                found = jax.tree.map(lambda p: p[j], arrived)
-                return list(map(add_one, keys, sums, found, arrays))
-
-            # Under `shard_map`, a loop's carry keeps its type: zeros made from the
-            # leaves vary over the mesh axes, as the sums do.
-            start = each(lambda _, x: jnp.zeros_like(wide(x), shape=self._sum_shape(x)))
-            zeros = list(map(start, keys, arrays))
-            # On TPU, one pass over memory adds eight payloads.
-            many = self._is_elementwise and on_tpu()
-            unroll = min(exchange.size, 8 if many else 1)
-            sums = lax.fori_loop(0, exchange.size, add, zeros, unroll=unroll)
-            means = [s / exchange.size for s in sums]
-            shape = each(lambda _, mean, x: self._shaped(mean, x))
-            means = list(map(shape, keys, means, arrays))
+            own, means = self._own_and_mean(found, exchange)
         pairs = [
             rounded_together(x, mean, array.dtype)
-            for x, mean, array in zip(own, means, arrays, strict=True)
+            for x, mean, array in zip(own, means, found.arrays, strict=True)
         ]
-        own, means = (unstack([pair[i] for pair in pairs]) for i in (0, 1))
+        own, means = (found.unstack([pair[i] for pair in pairs]) for i in (0, 1))
         return own, means, memory
+
+    # Shortcuts for codecs that are not linear. A codec of this library may replace the
+    # last four by methods that read its payloads without calling `decompress`.
+
+    def _own_and_mean(
+        self, found: "Encoded", exchange: Exchange
+    ) -> tuple[Leaves, Leaves]:
+        """Returns this worker's decoded arrays, and the mean of all workers' ones."""
+        keys, arrays = found.keys, found.arrays
+        restore = each(lambda _, payload, x: self._own(payload, x))
+        own = list(map(restore, keys, found.payloads, arrays))
+        add_one = each(lambda _, total, payload, x: self._add(total, payload, x))
+
+        def add(sums, payloads):
+            return list(map(add_one, keys, sums, payloads, arrays))
+
+        start = each(lambda _, x: jnp.zeros_like(wide(x), shape=self._sum_shape(x)))
+        zeros = list(map(start, keys, arrays))
+        # On TPU, one pass over memory adds eight payloads.
+        unroll = 8 if self._is_elementwise and on_tpu() else 1
+        means = _mean_of_gathered(add, zeros, found.payloads, exchange, unroll)
+        shape = each(lambda _, mean, x: self._shaped(mean, x))
+        return own, list(map(shape, keys, means, arrays))
 
     def _sum_shape(self, like: Like) -> tuple[int, ...]:
         """Returns a shape in which to add arrays; their entries keep their order."""
@@ -206,7 +213,7 @@ class Codec:
         It returns a pair: the payloads, and a function that decompresses those of any
         worker into leaves, which have at least float32 if `linear`.
         """
-        *_, payloads, decode, unstack = encoded(self, key, leaves, exchange)
+        *_, payloads, decode, unstack = _encoded_arrays(self, key, leaves, exchange)
         return payloads, lambda payloads: unstack(decode(payloads))
 
     def keys(self, key: jax.Array, count: int, exchange: Exchange) -> jax.Array:
@@ -238,7 +245,7 @@ class Codec:
 class Encoded(NamedTuple):
     """What `encoded` returns. Many small leaves of one shape are one array."""
 
-    keys: list[jax.Array]  # one per leaf, stacked as the leaves are
+    keys: list[jax.Array]  # stacked as the leaves are; none if the codec is modified
     arrays: Leaves
     payloads: list[PyTree]  # one per array
     # From the payloads of any worker to arrays, which are at least float32 if `linear`.
@@ -246,12 +253,48 @@ class Encoded(NamedTuple):
     unstack: Callable[[Leaves], Leaves]  # from arrays to leaves
 
 
+def overridden(compressor: Compressor) -> set[str]:
+    """Returns the public methods and attributes that a user's subclass replaces."""
+    kind = type(compressor)
+    ours = [x for x in kind.__mro__ if x.__module__.startswith("decentral_jax.")]
+    if not ours:
+        return set()
+    names = [name for name in dir(ours[0]) if not name.startswith("_")]
+    return {x for x in names if getattr(kind, x) is not getattr(ours[0], x)}
+
+
+def is_modified(compressor: Compressor) -> bool:
+    """Returns whether a compressor has code of a user, which rules out all shortcuts.
+
+    Shortcuts read payloads without `decompress`, and pass many leaves at once, under
+    `jax.vmap` or as one array. A user's methods may send other payloads, and call the
+    host, so they are called as documented: all of them, and with one leaf at a time.
+    """
+    return bool(overridden(compressor))
+
+
+def stacked_for(
+    compressor: Compressor, *lists: Sequence[jax.Array]
+) -> tuple[Callable[..., Leaves], Callable[..., Leaves]]:
+    """Performs `stacked`, but stacks nothing for a modified compressor."""
+    return (list, list) if is_modified(compressor) else stacked(*lists)
+
+
 def encoded(
     codec: Codec, key: jax.Array, leaves: Leaves, exchange: Exchange
 ) -> Encoded:
-    """Performs `Codec.encode`, and keeps the leaves stacked."""
+    """Performs `Codec.encode`, and keeps the leaves stacked unless `is_modified`."""
+    if is_modified(codec):
+        return Encoded([], leaves, *codec.encode(key, leaves, exchange), list)
+    return _encoded_arrays(codec, key, leaves, exchange)
+
+
+def _encoded_arrays(
+    codec: Codec, key: jax.Array, leaves: Leaves, exchange: Exchange
+) -> Encoded:
+    """Encodes the arrays of `flatten_for`, with the keys of `keys`."""
     arrays, unflatten = codec.flatten_for(leaves)
-    stack, unstack = stacked(arrays)
+    stack, unstack = stacked_for(codec, arrays)
     keys = stack(codec.keys(key, len(arrays), exchange))
     return encoded_stacks(codec, keys, stack(arrays), lambda x: unflatten(unstack(x)))
 
@@ -273,6 +316,39 @@ def encoded_stacks(
 
     payloads = list(map(each(codec.compress), keys, arrays))
     return Encoded(keys, arrays, payloads, decode, unstack)
+
+
+def _mean_of_decoded(found: Encoded, exchange: Exchange) -> Leaves:
+    """Returns the mean of all workers' decoded payloads, in at least float32."""
+
+    def add(sums, payloads):
+        pairs = zip(sums, found.decode(payloads), strict=True)
+        return [total + x.astype(total.dtype) for total, x in pairs]
+
+    zeros = [jnp.zeros_like(wide(x)) for x in found.arrays]
+    return _mean_of_gathered(add, zeros, found.payloads, exchange)
+
+
+def _mean_of_gathered(
+    add: Callable[[Leaves, PyTree], Leaves],
+    zeros: Leaves,
+    payloads: PyTree,
+    exchange: Exchange,
+    unroll: int = 1,
+) -> Leaves:
+    """Gathers payloads, adds those of each worker to sums, and returns the means.
+
+    Under `shard_map`, a loop's carry keeps its type. `zeros` must therefore be made
+    from the leaves, so that they vary over the mesh axes, as the sums do.
+    """
+    arrived = exchange.gather(payloads)
+
+    def add_worker(j, sums):
+        return add(sums, jax.tree.map(lambda p: p[j], arrived))
+
+    unroll = min(exchange.size, unroll)
+    sums = lax.fori_loop(0, exchange.size, add_worker, zeros, unroll=unroll)
+    return [total / exchange.size for total in sums]
 
 
 def each(fn: Callable[..., Tree]) -> Callable[..., Tree]:
@@ -314,6 +390,20 @@ class Selection(Codec):
         """Returns an array with the selected entries, and 0 in all other places."""
         # Payloads may have a wider dtype than the leaf, such as errors of a mean.
         return self.replace(key, jnp.zeros(like.shape, payload.dtype), payload)
+
+
+def selection_in(compressor: Compressor, *, decompresses: bool) -> Selection | None:
+    """Returns the compressor if a caller may touch only the entries that it selects.
+
+    Such a caller uses `keys`, `compress`, `mask`, and `replace` in place of `average`,
+    and `decompress` only if it `decompresses`. It must not bypass a user's code.
+    """
+    bypassed = {"average", "encode", "flatten_for"}
+    if not decompresses:
+        bypassed.add("decompress")
+    if not isinstance(compressor, Selection) or compressor.whole_model:
+        return None
+    return None if bypassed & overridden(compressor) else compressor
 
 
 def check_numbered(shape: tuple[int, ...]) -> None:

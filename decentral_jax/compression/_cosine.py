@@ -22,6 +22,8 @@ from decentral_jax.compression._base import (
     Like,
     each,
     encoded,
+    is_modified,
+    overridden,
 )
 from decentral_jax.compression._chunks import ChunkedTopK
 
@@ -41,7 +43,9 @@ class CosineTopK(Codec):
         tiles = _Tiles(x.shape, self.tile)
         return self._selection(tiles).compress(key, tiles.frequencies(x))
 
-    def decompress(self, key: jax.Array, payload: PyTree, like: Like) -> jax.Array:
+    def decompress(
+        self, key: jax.Array | None, payload: PyTree, like: Like
+    ) -> jax.Array:
         """Returns the array that has the kept coefficients, and no others."""
         tiles = _Tiles(like.shape, self.tile)
         return tiles.entries(self._coefficients(key, payload, tiles, like.dtype))
@@ -53,6 +57,9 @@ class CosineTopK(Codec):
         if self.divided_by == "workers":
             return super().average(key, leaves, memory, exchange)
         keys, arrays, payloads, _, unstack = encoded(self, key, leaves, exchange)
+        if is_modified(self):
+            arrays, unstack = self.flatten_for(leaves)
+            keys = [key] * len(arrays)  # no array is a stack
 
         # Sum the coefficients of all workers, count who sent each of them, and keep the
         # worker's own. XLA on TPU takes seconds to compile a second decompression.
@@ -63,13 +70,15 @@ class CosineTopK(Codec):
                 total, senders, own = sums
                 payload = [part[j] for part in arrived]
                 sent = self._coefficients(key, payload, tiles, x.dtype)
-                return (
-                    total + wide(sent),
-                    senders + (sent != 0).astype(jnp.int32),
-                    jnp.where(j == exchange.index, sent, own),
-                )
+                senders += (sent != 0).astype(jnp.int32)
+                if "decompress" in overridden(self):
+                    # Add what the subclass's array has beyond these coefficients.
+                    change = self.decompress(None, payload, x) - tiles.entries(sent)
+                    sent += tiles.frequencies(change)
+                own = jnp.where(j == exchange.index, sent, own)
+                return total + wide(sent), senders, own
 
-            # Made from the leaf for the type of the carry; see `Codec.average`.
+            # Made from the leaf for the type of the carry; see `_mean_of_gathered`.
             zeros = jnp.zeros_like(x, shape=(tiles.count, tiles.area))
             start = wide(zeros), zeros.astype(jnp.int32), zeros
             total, senders, own = lax.fori_loop(0, exchange.size, add, start)

@@ -8,8 +8,12 @@ from jax import lax
 
 from decentral_jax._core.checks import check_int
 from decentral_jax._core.numbers import PyTree, wide, widened
-from decentral_jax._exchange.packing import stacked
-from decentral_jax.compression._base import Exchange, Leaves, rounded_together
+from decentral_jax.compression._base import (
+    Exchange,
+    Leaves,
+    rounded_together,
+    stacked_for,
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -29,7 +33,7 @@ class LowRank:
         matrices = [x for x in leaves if self.applies_to(x)]
         rest = [x for x in leaves if not self.applies_to(x)]
         # Many small matrices of one shape are one array, and so are their factors.
-        stack, unstack = stacked(matrices, memory)
+        stack, unstack = stacked_for(self, matrices, memory)
         matrices, memory = stack(matrices), stack(memory)
         # First exchange: left factors, and the leaves that are sent uncompressed.
         sent = list(map(self.left, matrices, memory)), rest

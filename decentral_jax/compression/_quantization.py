@@ -113,6 +113,8 @@ def _is_counted(key: jax.Array) -> bool:
     return is_threefry and jax.config.jax_threefry_partitionable
 
 
+# Its hundred operations are traced once per shape, not once per leaf.
+@functools.partial(jax.jit, static_argnums=(1, 2))
 def _uniform(key: jax.Array, shape: tuple[int, ...], first: int = 0) -> jax.Array:
     """Returns the same numbers as `jax.random.uniform`, by elementwise operations.
 

@@ -80,8 +80,10 @@ class RandomBlock(Selection):
         # block meets its value. XLA fuses this, and on TPU not a gather.
         rows = size // (like.shape[-1] if len(like.shape) > 1 else 1)
         times = next(t for t in range(size // payload.size, 0, -1) if rows % t == 0)
+        # Not `self.replace` and `self.mask`: those of a subclass may call this method.
         if times == 1 and 2 * payload.size <= size:
-            return super().decompress(key, payload, like)
+            zeros = jnp.zeros(like.shape, payload.dtype)
+            return RandomBlock.replace(self, key, zeros, payload)
         period = size // times
         padded = jnp.pad(payload, (0, period - payload.size))
         first = period - self._block(key, like)[0] % period
@@ -89,7 +91,8 @@ class RandomBlock(Selection):
         turned = lax.optimization_barrier(turned).reshape(1, rows // times, -1)
         repeated = jnp.broadcast_to(turned, (times, *turned.shape[1:]))
         entries = repeated.reshape(like.shape)
-        return jnp.where(self.mask(key, like), entries, jnp.zeros_like(entries))
+        is_selected = RandomBlock.mask(self, key, like)
+        return jnp.where(is_selected, entries, jnp.zeros_like(entries))
 
     def _position(self, key: jax.Array, x: Like) -> jax.Array:
         """Returns the cyclic distance of each entry from the start of the block."""

@@ -113,7 +113,7 @@ def _select(x: jax.Array, k: int) -> jax.Array:
         counts = functools.reduce(operator.add, (parts >= larger).astype(jnp.int32))
         return jnp.where(jnp.sum(lax.optimization_barrier(counts)) >= k, larger, least)
 
-    # Made from `x` for the type of the carry; see `Codec.average`.
+    # Made from `x` for the type of the carry; see `_mean_of_gathered`.
     least = lax.fori_loop(0, 31, add_bit, jnp.zeros_like(x, shape=()))
 
     # Mark the entries to keep as bits of words, and only the first ones of ties.

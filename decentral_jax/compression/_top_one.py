@@ -35,7 +35,7 @@ class TopOne(Codec):
             x = jnp.pad(x.reshape(-1), (0, count * groups - x.size))
         # A row that consists of whole rows of the leaf is not copied on TPU.
         rows = x.reshape(count, *([-1, width] if groups % width == 0 else [groups]))
-        # Made from the leaf for its type under `shard_map`; see `Codec.average`.
+        # Made from the leaf for its type under `shard_map`; see `_mean_of_gathered`.
         numbers = jnp.zeros_like(rows, dtype) + lax.broadcasted_iota(
             dtype, rows.shape, 0
         )
