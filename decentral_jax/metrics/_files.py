@@ -260,7 +260,7 @@ class CSV(_RowFile):
         rows = [row for row in rows if _step(row, place) < self._lowest]
         if not rows:
             return ""
-        if header[place].strip() != "step":
+        if header[place] != "step":
             self._lower_case = True
             header = [name.lower() for name in header]
         self._width = len(header)
@@ -304,8 +304,9 @@ def _with_spaces(header: list[str], text: str) -> list[str]:
     file = io.StringIO(text, newline="")
     with contextlib.suppress(csv.Error):
         written = next(csv.reader(file))
-        # An editor that aligns the columns puts spaces into the rows, too.
-        if [name.strip() for name in written] == header and " " not in file.read():
+        # An editor that aligns the columns also puts spaces around "step", or in rows.
+        is_aligned = "step" not in written or " " in file.read()
+        if not is_aligned and [name.strip() for name in written] == header:
             return written
     return header
 

@@ -313,6 +313,7 @@ def test_a_last_row_without_line_end_is_kept(make, caplog):
     [
         "STEP;loss;lr\n10;10,0;0,1\n20;20,0;0,1\n",
         "step, loss, lr \n  10, 10.0, 0.1\n  20, 20.0, 0.1\n",
+        "step ,loss ,lr \n10,10,0.1\n20,20,0.1\n",
         "sep=;\r\nstep;loss;lr\r\n10;10;0,1\r\n20;20;0,1\r\n;;\r\n",
         "Step,Loss,LR,\n10,10,0.1,\n20,20,0.1,\n",
         "lr,loss,step\n0.1,10,10\n0.1,20,20\n",
