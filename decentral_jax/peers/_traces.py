@@ -67,12 +67,15 @@ class Trace:
 
     steps: np.ndarray
     ends: np.ndarray
-    used: np.ndarray = _OnDemand()  # pyright: ignore[reportAssignmentType]
+    used: np.ndarray
     joins: np.ndarray
     catches_up: np.ndarray
     seconds: np.ndarray
     numbers: np.ndarray | None = None
     peers: Sequence[int] | None = None
+
+    if not TYPE_CHECKING:  # Type checkers would take it for a default.
+        used = _OnDemand()
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "used": self.used}
@@ -166,6 +169,7 @@ def _arranged(records: Mapping[int, Sequence[Heard]]) -> tuple[Trace, str]:
         for i, models in ready.items():
             k, heard = place[i], peers[i].end()
             for j, number in models.items():
+                assert number is not None
                 uses.extend((len(rows), k, place[j], number))
             ends[k], joins[k], seconds[k] = True, heard.joined, heard.seconds
             catches_up[k] = heard.caught_up
