@@ -1,16 +1,20 @@
 """Bidirectional compression: workers average parts of the model and send them on."""
 
 import dataclasses
+import math
+from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import lax
 
 from decentral_jax._core.numbers import PyTree, wide
 from decentral_jax._exchange.inner import check_may_join
-from decentral_jax._exchange.packing import joined
+from decentral_jax._exchange.packing import joined, stacked
 from decentral_jax.compression._base import Codec, Exchange, Leaves, check_codec
 from decentral_jax.compression._cosine import CosineTopK
+from decentral_jax.compression._planes import eighths, pack, unpack
 from decentral_jax.compression._top_k import TopK
 
 # Leaves of which a worker would get fewer bytes are joined: a part of a few entries
@@ -35,8 +39,10 @@ class Bidirectional:
         """Averages each part on one worker; see `Compressor.average`."""
         n, me = exchange.size, exchange.index
         arrays, split = joined(leaves, n * MIN_PART_BYTES)
+        flags, with_zeros = (), lambda leaves, flags: leaves
         if len(arrays) < len(leaves):
             check_may_join("dj.compression.bidirectional")
+            flags, with_zeros = _nonzero_flags(leaves, n * MIN_PART_BYTES)
         # Of each array, worker i is responsible for row i.
         rows = [jnp.pad(x.reshape(-1), (0, -x.size % n)).reshape(n, -1) for x in arrays]
         keys = self.codec.keys(key, len(rows), exchange)
@@ -70,7 +76,8 @@ class Bidirectional:
             self.back.compress(k, y.astype(x.dtype))
             for k, y, x in zip(back_keys, averages, rows, strict=True)
         ]
-        means = decoded(self.back, exchange.gather(payloads))
+        payloads, flags = exchange.gather((payloads, flags))
+        means = decoded(self.back, payloads)
         # What the second compression removes is still to be sent by this worker, whose
         # share in the mean is 1 / n.
         errors = lax.optimization_barrier(
@@ -83,9 +90,41 @@ class Bidirectional:
 
         def leaves_of(rows):
             pairs = zip(rows, arrays, strict=True)
-            return split([y.reshape(-1)[: x.size].reshape(x.shape) for y, x in pairs])
+            whole = [y.reshape(-1)[: x.size].reshape(x.shape) for y, x in pairs]
+            return with_zeros(split(whole), flags)
 
         return leaves_of(own), leaves_of(means), memory
+
+
+def _nonzero_flags(
+    leaves: Leaves, joined_below: int
+) -> tuple[jax.Array, Callable[[Leaves, jax.Array], Leaves]]:
+    """Returns one bit per small leaf, packed, which is set unless the leaf is all 0.
+
+    Joined leaves share a scale, so that a frozen one would move with the others. The
+    second result takes arrays like the leaves, and the bits of all workers. It sets
+    those arrays to 0 whose leaves are 0 on all workers.
+    """
+    small = [i for i, x in enumerate(leaves) if x.nbytes < joined_below]
+    stack, unstack = stacked([leaves[i] for i in small])
+    # A stack has one leading axis more than its leaves, and one flag per leaf.
+    ranks = [np.ndim(numbers) for numbers in stack(np.arange(len(small)))]
+    flags = [
+        jnp.any(x != 0, tuple(range(rank, x.ndim)), keepdims=True)
+        for x, rank in zip(stack([leaves[i] for i in small]), ranks, strict=True)
+    ]
+    (vector,), split = joined([x.astype(jnp.uint8) for x in flags], math.inf)
+
+    def with_zeros(arrays: Leaves, gathered: jax.Array) -> Leaves:
+        bits = jax.vmap(lambda planes: unpack(planes, vector.shape))(gathered)
+        pairs = zip(
+            split([bits.any(0)]), stack([arrays[i] for i in small]), strict=True
+        )
+        kept = unstack([jnp.where(moves, x, 0) for moves, x in pairs])
+        changed = dict(zip(small, kept, strict=True))
+        return [changed.get(i, x) for i, x in enumerate(arrays)]
+
+    return pack(eighths(vector), 1), with_zeros
 
 
 def bidirectional(codec: Codec, back: Codec | None = None) -> Bidirectional:
@@ -102,6 +141,10 @@ def bidirectional(codec: Codec, back: Codec | None = None) -> Bidirectional:
     all-reduce. Without `bidirectional`, it sends :math:`n - 1` payloads. With error
     feedback, the error of the second compression, :math:`\bar x_k - C'(\bar x_k)`, is
     kept by worker :math:`k` in its residual, and enters the next mean.
+
+    Small leaves are joined before they are divided. Each worker sends the others one
+    more bit for each of them, so that a leaf that is 0 on all workers, such as the
+    update of a frozen one, stays 0.
 
     Args:
       codec: :math:`C`, such as `chunked_top_k` or `sign`. Linear codecs such as

@@ -1,0 +1,53 @@
+"""Leaves that the optimizer inside an algorithm freezes do not move."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from jax import lax
+
+import decentral_jax as dj
+from tests.support.compressors import PAYLOADS, normal
+from tests.support.layouts import LAYOUTS
+
+C = dj.compression
+CODECS = [C.sign(), C.quantize(4), C.top_one(4), C.chunked_top_k(2, chunk=32, bits=2)]
+COMPRESSORS = [*map(C.bidirectional, CODECS), *PAYLOADS]
+
+
+def trained(compressor, leaves, layout="vmap", only_first=False):
+    """Returns parameters that were 1 before DiLoCo. Every second leaf is frozen."""
+    labels = ["frozen" if i % 2 else "trained" for i in range(len(leaves))]
+    parts = {"trained": optax.sgd(0.1), "frozen": optax.set_to_zero()}
+    exchange = dj.error_feedback(compressor)
+    tx = dj.diloco(optax.partition(parts, labels), period=2, exchange=exchange)
+
+    def worker(grads):
+        def step(carry, _):
+            updates, state = tx.update(grads, carry[1], carry[0])
+            return (optax.apply_updates(carry[0], updates), state), None
+
+        params = jax.tree.map(jnp.ones_like, grads)
+        return lax.scan(step, (params, tx.init(params)), length=6)[0][0]
+
+    grads = [normal((8, *shape), seed) for seed, shape in enumerate(leaves)]
+    if only_first:
+        grads[0][1:] = 0
+    return jax.device_get(LAYOUTS[layout](worker)(grads))
+
+
+@pytest.mark.parametrize("compressor", COMPRESSORS, ids=str)
+def test_with_every_compressor(compressor):
+    moved, frozen = trained(compressor, [(6, 10), (5, 8)])
+    np.testing.assert_array_equal(frozen, 1)
+    assert (moved != 1).any() or compressor == C.nothing()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["vmap", "folded_2"])
+def test_among_many_leaves_of_which_one_moves_on_one_worker(layout):
+    shapes = [(7,), (), *[(3, 2)] * 20, (200, 200), (200, 200)]
+    params = trained(COMPRESSORS[0], shapes, layout, only_first=True)
+    assert [(x != 1).any() for x in params] == [True, False] * 12
+    assert all((x == x[0]).all() for x in params)
