@@ -225,6 +225,17 @@ def _remedy(names: tuple[str, ...]) -> str:
     if len(bound) < len(names):
         sizes = {names[0]: 4} | dict.fromkeys(names[1:], 2)
         return f", but {here!r} is: create workers with both, dj.Workers({sizes})."
+    if len(bound) > len(names):
+        first, others = bound[0], bound[1] if len(bound) == 2 else bound[1:]
+        return (
+            f", but {here!r} is. To exchange along {first!r} only, as between hubs, "
+            "average gradients over the rest, and give an exchange the axis of its "
+            f"algorithm: dj.diloco(dj.all_reduce_sgd(optimizer, axis_name={others!r}), "
+            f"period=..., exchange=dj.error_feedback(..., axis_name={first!r}), "
+            f"axis_name={first!r}). To exchange between all workers instead, pass "
+            f"axis_name={here!r} to each transformation, even to one that is an "
+            "argument of another."
+        )
     return (
         f", but {here!r} is: pass axis_name={here!r} to each transformation, even to "
         "one that is an argument of another, such as exchange=dj.error_feedback(..., "
