@@ -34,6 +34,7 @@ from decentral_jax.engine._progress import Progress
 from decentral_jax.engine._state import Saver, State
 from decentral_jax.engine._threads import Threads
 from decentral_jax.transforms._local_optimizer import check_base
+from decentral_jax.transforms._worker_counts import check_worker_count
 
 
 def run(
@@ -133,7 +134,8 @@ def run(
     Raises:
       ValueError: If `gradient` fails for a worker's first batch; if metrics change
         their names or shapes; if the batches of all workers end too early; or if
-        `opt_state` or a checkpoint belongs to another run.
+        `opt_state` or a checkpoint belongs to another run, or the optimizer to another
+        number of workers.
       RuntimeError: If a worker fails after `max_failures` replacements, or a checkpoint
         cannot be written.
       FloatingPointError: If too many gradients in a row are not finite.
@@ -246,6 +248,7 @@ def _initial(
     init = jax.jit(optimizer.init)
     expected = jax.eval_shape(init, master.params)
     check_base(expected, alone=True)
+    check_worker_count(expected, num_workers)
     if opt_state is None:
         own = init(master.params)
     else:

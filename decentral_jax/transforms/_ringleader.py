@@ -30,6 +30,11 @@ class RingleaderState(NamedTuple):
     total: jax.Array  # shape=(2, d): the sums of these means over the workers
     inner: optax.OptState  # state of the optimizer
 
+    @property
+    def served_workers(self) -> int:
+        """Number of workers n, which the master compares with its own."""
+        return self.rows.shape[-1]
+
 
 def ringleader(
     optimizer: optax.GradientTransformation, num_workers: int
@@ -47,7 +52,8 @@ def ringleader(
 
     Pass it to `asynchronous` or `engine.run`, where workers always continue from the
     newest iterate. If one stops for good, there are no more steps. `num_workers` is
-    :math:`n`. The state has :math:`2 n + 2` copies of the gradient.
+    :math:`n`, and must be that of the run. The state has :math:`2 n + 2` copies of the
+    gradient.
 
     References:
       Maranjyan & Richtárik, "Ringleader ASGD: The First Asynchronous SGD with Optimal
