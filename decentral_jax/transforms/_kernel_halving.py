@@ -49,7 +49,8 @@ def kernel_halving(
     for pair :math:`i` of the :math:`m` pairs of all workers in epoch :math:`e` of
     :math:`E`, which is `epochs`. As in the authors' program, :math:`\delta` is 0.5. At
     the end of an epoch, :math:`r` and :math:`\sigma` return to 0. Their program is for
-    one worker, and has an even number of examples.
+    one worker, and has an even number of examples. Here, only the batch of each worker
+    must have an even size.
 
     References:
       Carrell, Gong, Shetty, Dwivedi & Mackey, "Low-Rank Thinning", ICML 2025, program
@@ -70,6 +71,12 @@ def kernel_halving(
 
     def place(step, following, sums):
         check_size(step.axis, n, axis_name)
+        if (batch := len(step.gradients[0])) % 2:
+            raise ValueError(
+                "updates of kernel_halving must hold an even number of examples, got "
+                f"{batch}: pass an even batch_size to dj.next_examples, such as "
+                f"{batch + 1}."
+            )
         pairs, _ = pairs_of(step, [], False, "kernel_halving")
         # The squared norms, and numbers i, of all workers' pairs in their sequence.
         wide = [x.astype(sums.running.dtype) for x in pairs.gradients]
