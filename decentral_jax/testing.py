@@ -10,14 +10,18 @@ import numpy as np
 import optax
 from jax import lax
 
-from decentral_jax._core.checks import check_optimizer
+from decentral_jax._core.checks import check_int, check_optimizer
 from decentral_jax._core.keys import is_key
 from decentral_jax.traffic import communication_costs
 from decentral_jax.workers import Workers
 
 __all__ = ["check_method"]
 
+# The least number of steps of a check, and the number of parameters.
 STEPS, SIZE = 26, 10
+
+# Steps in which to look for new kinds of messages if the traffic has no period.
+HORIZON = 1000
 
 
 def check_method(
@@ -27,6 +31,7 @@ def check_method(
     *,
     bytes_sent: float | Sequence[float] | None = None,
     atol: float = 1e-5,
+    steps: int | None = None,
 ) -> None:
     """Checks that a transformation follows a rule in NumPy, in several layouts.
 
@@ -43,6 +48,11 @@ def check_method(
       bytes_sent: Bytes sent per worker in each step of one period, or one number for
         all, with float32 leaves of shapes (4,) and (2, 3). None skips this check.
       atol: Largest difference from the rule, which should compute in float64.
+      steps: Number of steps, at least 2. None means 26, or two periods of the traffic
+        and two more steps if one period is longer, so that every exchange is checked.
+
+    Raises:
+      AssertionError: If `tx` and `rule` differ, or their parameters are not finite.
 
     Example:
       >>> import decentral_jax as dj, numpy as np, optax
@@ -59,12 +69,21 @@ def check_method(
     check_optimizer("tx", tx)
     sizes = Workers(num_workers, devices=jax.devices()[:1]).sizes
     n = math.prod(sizes.values())
-    losses = Losses.drawn(n)
-    expected = np.asarray(rule(losses.gradient, np.zeros((n, SIZE)), STEPS))
-    if expected.shape != (STEPS + 1, n, SIZE):
+    steps = _enough_steps(tx, sizes) if steps is None else check_int("steps", steps, 2)
+    losses = Losses.drawn(n, steps)
+    expected = np.asarray(rule(losses.gradient, np.zeros((n, SIZE)), steps))
+    if expected.shape != (steps + 1, n, SIZE):
         raise ValueError(
-            f"rule must return parameters of shape {(STEPS + 1, n, SIZE)}, before each "
+            f"rule must return parameters of shape {(steps + 1, n, SIZE)}, before each "
             f"step and after the last, got {expected.shape}."
+        )
+    # Two runs that end in NaN or infinity would count as equal.
+    is_finite = np.isfinite(expected).all(axis=(1, 2))
+    if not is_finite.all():
+        raise AssertionError(
+            f"rule returns parameters that are not finite in row {is_finite.argmin()}, "
+            "which nothing can be compared with: look for a division by 0, or lower "
+            "the learning rate of tx and rule."
         )
     if bytes_sent is not None:
         params = unflatten(jnp.zeros(SIZE, jnp.float32))
@@ -76,9 +95,26 @@ def check_method(
         # The scan raises an error if a step changes a dtype.
         half = _inputs(tx, workers, losses, jnp.bfloat16)
         jax.eval_shape(workers.spmd(training(tx)), *half)
-        found = np.moveaxis(_path(tx, workers, losses).reshape(n, STEPS, SIZE), 1, 0)
+        found = np.moveaxis(_path(tx, workers, losses).reshape(n, steps, SIZE), 1, 0)
         where = f"tx and rule differ, with the workers on {count} of the devices"
         np.testing.assert_allclose(found, expected[1:], 0, atol, err_msg=where)
+
+
+def _enough_steps(tx: optax.GradientTransformation, sizes: Mapping[str, int]) -> int:
+    """Returns a number of steps in which every kind of exchange takes place."""
+    params = unflatten(jnp.zeros(SIZE, jnp.float32))
+    costs = communication_costs(tx, params, HORIZON, axis_sizes=sizes)
+    needed = costs.period
+    if needed is None:
+        if not costs.bytes_sent.any():
+            raise ValueError(
+                f"tx sends nothing in its first {HORIZON} steps, so the check would "
+                "end before the first exchange: pass steps, a number beyond it."
+            )
+        # The traffic changes, as after a warm-up: go up to the last new kind of step.
+        needed = 1 + max(map(costs.steps.index, costs.steps))
+    # A second period shows what an exchange has left in the state.
+    return STEPS if needed <= STEPS else 2 * needed + 2
 
 
 class Losses(NamedTuple):
@@ -86,16 +122,16 @@ class Losses(NamedTuple):
 
     curvature: Any  # [n, SIZE]
     optimum: Any  # [n, SIZE]
-    noise: Any  # [n, STEPS, SIZE]
+    noise: Any  # [n, steps, SIZE]
 
     @classmethod
-    def drawn(cls, num_workers: int) -> "Losses":
+    def drawn(cls, num_workers: int, steps: int = STEPS) -> "Losses":
         """Draws the losses of some workers, always the same."""
         rng = np.random.default_rng(0)
         return cls(
             rng.uniform(0.5, 1.5, (num_workers, SIZE)),
             rng.normal(size=(num_workers, SIZE)),
-            rng.normal(size=(num_workers, STEPS, SIZE)),
+            rng.normal(size=(num_workers, steps, SIZE)),
         )
 
     def gradient(self, t: int, i: int, x: np.ndarray) -> np.ndarray:
@@ -141,7 +177,7 @@ def _inputs(tx: Any, workers: Workers, losses: Losses, dtype: Any) -> tuple[Any,
 def _path(tx: Any, workers: Workers, losses: Losses) -> np.ndarray:
     """Returns the parameters of all workers after each step, in two programs."""
     carry, halves = None, []
-    for noise in np.split(losses.noise, 2, axis=1):
+    for noise in np.array_split(losses.noise, 2, axis=1):
         start, given = _inputs(tx, workers, losses._replace(noise=noise), jnp.float32)
         start = start if carry is None else workers.shard(carry)
         carry, path = workers.spmd(training(tx))(start, given)

@@ -68,3 +68,67 @@ def test_a_rule_without_the_first_parameters():
         dj.testing.check_method(
             dj.d_psgd(0.1, RING), lambda gradient, x, steps: np.stack([x] * steps)
         )
+
+
+def local_steps(*averaging):
+    """Returns the rule of SGD on four workers, with a mean after the given steps."""
+
+    def rule(gradient, x, steps):
+        path = [x]
+        for t in range(steps):
+            x = x - [0.1 * gradient(t, i, x[i]) for i in range(4)]
+            if any(t + 1 in numbers for numbers in averaging):
+                x = np.tile(x.mean(0), (4, 1))
+            path.append(x)
+        return np.array(path)
+
+    return rule
+
+
+def after_a_pause(steps):
+    """Returns SGD with a mean in every step after the given number of steps."""
+
+    def update(updates, count, params):
+        new = jax.tree.map(lambda x, g: x - 0.1 * g, params, updates)
+        new = jax.lax.cond(count >= steps, dj.average, lambda x: x, new)
+        return optax.tree.sub(new, params), count + 1
+
+    return optax.GradientTransformation(lambda params: jnp.int32(0), update)
+
+
+LATE = {
+    "period 30": (dj.local_sgd(0.1, period=30), range(30, 999, 30)),
+    "period 201": (dj.local_sgd(0.1, period=201), range(201, 999, 201)),
+    "a pause": (after_a_pause(40), range(41, 999)),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", LATE)
+def test_late_exchanges_are_checked(name):
+    tx, averaging = LATE[name]
+    for wrong in (local_steps(), local_steps(averaging[:1])):
+        with pytest.raises(AssertionError, match="differ"):
+            dj.testing.check_method(tx, wrong, 4)
+    dj.testing.check_method(tx, local_steps(averaging), 4)
+
+
+@pytest.mark.slow
+def test_a_check_that_would_end_before_the_first_exchange_asks_for_steps():
+    tx = after_a_pause(1100)
+    with pytest.raises(ValueError, match=r"before the first exchange: pass steps"):
+        dj.testing.check_method(tx, local_steps(), 4)
+    dj.testing.check_method(tx, local_steps(range(1101, 9999)), 4, steps=1103)
+
+
+@pytest.mark.parametrize("value", [np.nan, np.inf])
+def test_runs_that_are_not_finite_do_not_pass(value):
+    def update(updates, state, params=None):
+        return jax.tree.map(lambda u: jnp.full_like(u, value), updates), state
+
+    def rule(gradient, x, steps):
+        return np.array([x, *[x + value] * steps])
+
+    tx = optax.GradientTransformation(lambda params: (), update)
+    with pytest.raises(AssertionError, match="not finite in row 1"):
+        dj.testing.check_method(tx, rule, 4)
