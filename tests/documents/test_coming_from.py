@@ -4,6 +4,8 @@ With an all-reduce, each of them trains the model that it would train without wo
 """
 
 import functools
+import re
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -179,3 +181,30 @@ def test_model_and_optimizer():
     (model, optimizer), losses = train(on_workers, state)
     check(losses, plain)
     check(workers.model(optimizer, model)(X), expected(X))
+
+
+PAGE = (Path(__file__).parents[2] / "docs" / "coming_from.md").read_text("utf-8")
+
+# Rows of the page's tables that name a compression, and their share of the bytes.
+COMPRESSIONS = {
+    "its `should_quantize`": 1 / 4,
+    "`fp16_compress_hook`, `hvd.Compression.fp16`": 1 / 2,
+    "`powerSGD_hook`": 1 / 128,
+    "1-bit Adam": 1 / 32,
+}
+
+
+@pytest.mark.parametrize("num_workers", [8, 64])
+@pytest.mark.parametrize("row", COMPRESSIONS)
+def test_compression_saves_what_it_does_there(row, num_workers, standard_promotion):
+    (call,) = re.findall(rf"^\| {re.escape(row)} \| `(.*?)`", PAGE, re.MULTILINE)
+    if call.startswith("exchange="):
+        call = f"dj.diloco(optimizer, period=1, {call})"
+    tx = eval(call, {"dj": dj, "optax": optax, "optimizer": SGD, "lr": 0.1})
+    params = jax.ShapeDtypeStruct((1024, 1024), jnp.float32)
+    compressed, whole = (
+        dj.communication_costs(x, params, axis_sizes={"workers": num_workers})
+        for x in (tx, dj.all_reduce_sgd(SGD))
+    )
+    share = compressed.bytes_per_step / whole.bytes_per_step
+    assert share == pytest.approx(COMPRESSIONS[row], rel=0.01)
