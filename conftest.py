@@ -44,8 +44,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-# Checks of released versions run by themselves: `tests/released/check`.
-collect_ignore = ["tests/released"]
+# Checks of released versions run by themselves: `check` in each of these folders.
+collect_ignore_glob = ["tests/released*"]
 
 
 def pytest_addoption(parser):

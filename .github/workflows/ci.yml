@@ -44,8 +44,10 @@ jobs:
           bash -euc "$(grep '^pip install.*pytest' README.md) $ALL"
         env:
           ALL: ${{ contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name) && '--all' || '' }}
-      - name: Released programs and stored data
+      - name: Programs and stored data of the release ce9a44b
         run: tests/released/check .
+      - name: Programs and stored data of the release d31333f
+        run: tests/released_d31333f/check .
 
   lint:
     runs-on: ubuntu-latest
