@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -66,10 +67,15 @@ def _digests(x: Any, axes: int) -> jax.Array | None:
 
     Comparing the arrays themselves would send them over the network.
     """
-    sharding = getattr(x, "sharding", None)
-    if not isinstance(sharding, NamedSharding) or x.nbytes < WORTHWHILE:
+    if x.nbytes < WORTHWHILE or math.prod(x.shape[:axes]) == 1:
         return None
-    everywhere = NamedSharding(sharding.mesh, PartitionSpec())
+    sharding = getattr(x, "sharding", None)
+    if isinstance(sharding, NamedSharding):
+        everywhere = NamedSharding(sharding.mesh, PartitionSpec())
+    elif sharding is None or len(sharding.device_set) == 1:
+        everywhere = sharding  # On the host, or on one device.
+    else:
+        return None
     return jax.jit(_digest, static_argnums=1, out_shardings=everywhere)(x, axes)
 
 
@@ -96,9 +102,11 @@ def _mixed(x: jax.Array) -> jax.Array:
     return x ^ (x >> 16)
 
 
-def _one(x: jax.Array, axes: int) -> jax.Array:
+def _one(x: Any, axes: int) -> Any:
     """Returns one copy of an array, with worker axes of size 1, without moving it."""
     rows = (slice(1),) * axes
+    if isinstance(x, np.ndarray):
+        return x[rows]
     whole = max(x.sharding.shard_shape(x.shape)[:axes]) == 1
     return jax.make_array_from_single_device_arrays(
         (1,) * axes + x.shape[axes:],
