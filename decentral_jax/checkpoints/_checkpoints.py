@@ -7,6 +7,7 @@ import math
 import os
 import threading
 import time
+import uuid
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,13 +18,16 @@ from decentral_jax._core.checks import check_int, check_leading_axes, check_step
 from decentral_jax._core.numbers import PyTree
 from decentral_jax.checkpoints._arrays import SavedArrays, to_write
 from decentral_jax.checkpoints._files import DIGESTS, FORMAT, STATE, Folder
-from decentral_jax.checkpoints._other_workers import start_anew
+from decentral_jax.checkpoints._other_workers import Integers, start_anew
+from decentral_jax.checkpoints._parts import find_trained
 from decentral_jax.checkpoints._state import (
-    compare_numbers,
+    check_constants,
+    check_paths,
     describe,
     from_json,
     get,
     match,
+    report_hyperparams,
     to_json,
 )
 from decentral_jax.processes._agreement import agrees, on_first, tell_all
@@ -81,7 +85,8 @@ class Checkpoints:
     Restoring never deletes or changes anything. Saving deletes superseded checkpoints
     of the same run only, and only after their successor is complete, and with them the
     unfinished ones that `restore` has skipped. A run that restores a checkpoint
-    continues the run that wrote it. All other files in the folder stay as they are.
+    continues the run that wrote it, unless it leaves saved arrays unused. All other
+    files in the folder stay as they are.
 
     Args:
       folder: Folder that all processes see. The first `save` creates it.
@@ -201,20 +206,27 @@ class Checkpoints:
         self._sealing.start()
 
     def restore(
-        self, *like: PyTree, init: Callable[[Any], Any] | None = None
+        self,
+        *like: PyTree,
+        init: Callable[[Any], Any] | None = None,
+        parts: Callable[[Any], Any] | None = None,
+        integers: Integers | None = None,
     ) -> Restored | None:
         """Restores the latest complete checkpoint without changing the folder.
 
         Skips damaged and unfinished checkpoints with a warning.
 
         If the number of workers has changed, all workers start from the evaluated model
-        (`dj.eval_params`) with fresh optimizer states. The contents of residuals,
-        trackers, and momenta are lost, as a warning says, but learning-rate schedules
-        continue, except in optimizers of `optax.contrib` that count steps themselves,
-        such as `madgrad`. Other floating-point leaves are averaged over the old
-        workers. Integer leaves are copied and must be equal on all old workers. PRNG
-        keys are copied if they were equal on all old workers; otherwise, each worker
-        derives a new key.
+        (`dj.eval_params`). The state of each optax transformation continues if its
+        arrays were equal on all old workers; single numbers in it, such as the counters
+        of schedules, may differ, and are averaged. All other optimizer states start
+        anew, as a warning says: momenta that differ, hidden models, and the rounds,
+        residuals, and trackers of this library's algorithms.
+
+        Any other leaf keeps its bits if it was equal on all old workers. Otherwise,
+        floating-point leaves are averaged, each worker derives new PRNG keys (typed
+        ones, or raw ones as from `jax.random.PRNGKey`), and `integers` converts the
+        rest.
 
         Args:
           *like: The same trees that were passed to `save`, with initial values.
@@ -222,20 +234,34 @@ class Checkpoints:
             workers. It is called with one worker's parameters: `params`, or
             `params["params"]` if `params` also holds other variables. Not necessary for
             a train state or nnx optimizer, which holds its `tx`.
+          parts: For a different number of workers, a function from the state to its
+            `(params, opt_state)` or `(model, optimizer)`, or to a list of such pairs.
+            It must only select: its argument has numbers in place of arrays. Not
+            necessary if the state begins with these two, has fields `params` and
+            `opt_state`, or has an nnx module `model` beside its only optimizer.
+          integers: For a different number of workers, a function `(path, old)` for
+            integers that differ between the old workers, such as counts of tokens.
+            `old` is a NumPy array `[old workers, ...]`. It returns the value of all new
+            workers, or an array `[new workers, ...]`.
 
         Returns:
           The restored state, on the devices of these workers. None if the folder holds
           no complete checkpoint.
 
         Raises:
-          ValueError: If the checkpoint belongs to a different model or optimizer; or if
-            the number of workers has changed and `init` is missing.
+          ValueError: If the checkpoint belongs to a different model or optimizer, or a
+            field has been renamed; or if the number of workers has changed, and `init`,
+            `parts`, or `integers` is necessary but missing.
         """
         self.wait()
         if not like:
             raise TypeError("restore needs a state: call restore(params, opt_state).")
         workers, axes = self._workers, len(self._workers.shape)
         check_leading_axes("like", like, workers.shape)
+        # They are called only when the workers change, perhaps weeks later.
+        for argument, value in ("parts", parts), ("integers", integers):
+            if value is not None and not callable(value):
+                raise TypeError(f"{argument} must be a function, got {value!r}.")
         # Process 0 chooses the checkpoint for all processes.
         found = on_first("Checkpoints.restore", self._folder.latest)
         if found is None:
@@ -247,9 +273,13 @@ class Checkpoints:
         leaves, structure = jax.tree.flatten(like)
         places = list(map(workers.sharding_of, leaves))
         path = self._folder.path / name
+        lost, _ = check_paths(step, notes["state"], own)
         try:
             if reset:
-                new = start_anew(path / STATE, notes, like, own, workers, init)
+                trained = find_trained(like, init, parts, workers)
+                new = start_anew(
+                    path / STATE, notes, like, own, workers, trained, integers
+                )
                 new = jax.device_put(new, places) if workers.inner else new
             else:
                 sources = match(step, notes["state"], own)
@@ -259,12 +289,14 @@ class Checkpoints:
             # A run that still saves may have deleted it after a newer one.
             if jax.process_count() > 1 or (path / DIGESTS).exists():
                 raise
-            return self.restore(*like, init=init)
+            return self.restore(*like, init=init, parts=parts, integers=integers)
         state = structure.unflatten(new)
         if not reset:
-            compare_numbers(step, state, like)
-        # This object continues the run of the checkpoint.
-        self._folder.run = notes["run"]
+            check_constants(step, state, like)
+        report_hyperparams(step, state, like)
+        # This object continues the run of the checkpoint, and will delete it. Arrays
+        # that it has not read would then be lost.
+        self._folder.run = uuid.uuid4().hex if lost else notes["run"]
         state = state[0] if len(like) == 1 else state
         return Restored(step, state, from_json(notes["data"]), reset)
 

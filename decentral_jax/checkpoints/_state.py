@@ -117,24 +117,12 @@ def match(
     Programs and libraries change between two runs. An algorithm and a model are
     identified by the paths, shapes, and dtypes of their leaves, and by the classes of
     optimizer states, which are named tuples. These classes may have been renamed, and
-    may have gained or lost fields. Modules and static fields may differ in any way, and
-    so may the shapes of the leaves with the numbers `renewed`.
+    may have gained or lost fields, but not both. Modules and static fields may differ
+    in any way, and so may the shapes of the leaves with the numbers `renewed`.
     """
+    lost, gained = check_paths(step, saved, own)
     saved = _of_0_1(saved, own)
-    theirs, ours = ({path: rest for path, *rest in x} for x in (saved, own))
-    lost, gained = _only(saved, ours), _only(own, theirs)
-    refused = [
-        path
-        for path, parent in (lost | gained).items()
-        if not _is_field(path, parent, theirs, ours)
-    ]
-    if refused:
-        more = f" and {len(refused) - 3} more" if len(refused) > 3 else ""
-        raise ValueError(
-            f"the checkpoint of step {step} has a different model or optimizer: only "
-            f"one of them has {', '.join(refused[:3])}{more}. Pass the same trees as "
-            "in save, of the same algorithm; use another folder for a new run."
-        )
+    theirs, ours = _by_path(saved), _by_path(own)
     # Leaves come first: a shape says more than the static fields of an nnx layer.
     leaves = [path for path, entry in ours.items() if len(entry) == 2]
     may_differ = {path for number, path in enumerate(leaves) if number in renewed}
@@ -152,12 +140,11 @@ def match(
         if len(got) == len(expected) == 1 and _is_same_class(got[0], expected[0]):
             places.setdefault((before, now), []).append(path)
             continue
-        raise ValueError(
-            f"the checkpoint of step {step} has a different model or optimizer: at "
-            f"{path} it has {before}, expected {now}."
-        )
+        raise _different(step, f"at {path} it has {before}, expected {now}")
     changes = [f"{path} is new, and keeps its initial value" for path in gained]
-    changes += [f"{path} is not used" for path in lost]
+    changes += [
+        f"{path} is not used, so no save deletes this checkpoint" for path in lost
+    ]
     for (before, now), (path, *others) in places.items():
         more = f" and {len(others)} more places" if others else ""
         changes.append(f"{path}{more} had {before}, has {now}")
@@ -170,13 +157,56 @@ def match(
     return [numbers.get(path) for path in leaves]
 
 
+def check_paths(
+    step: int, saved: Description, own: Description
+) -> tuple[list[str], list[str]]:
+    """Returns the fields that a state has lost and gained; refuses other changes."""
+    saved = _of_0_1(saved, own)
+    theirs, ours = _by_path(saved), _by_path(own)
+    lost, gained = _only(saved, ours), _only(own, theirs)
+    refused = [
+        path
+        for path, parent in (lost | gained).items()
+        if not _is_field(path, parent, theirs, ours)
+    ]
+    if refused:
+        raise _different(step, f"only one of them has {_some(refused)}")
+    # A field may have been renamed or moved, and its trained values would be lost.
+    if lost and gained:
+        raise _different(
+            step,
+            f"only one of them has {_some(list(lost))}, which would go unused, while "
+            f"{_some(list(gained))} would stay as initialized",
+        )
+    return list(lost), list(gained)
+
+
+def _different(step: int, difference: str) -> ValueError:
+    """Returns the error for a checkpoint that does not fit the program's state."""
+    return ValueError(
+        f"the checkpoint of step {step} has a different model or optimizer: "
+        f"{difference}. Pass the same trees as in save, with the same fields and "
+        "settings, and convert the restored state; or pass another folder to start a "
+        "new run."
+    )
+
+
+def _some(paths: list[str]) -> str:
+    more = f" and {len(paths) - 3} more" if len(paths) > 3 else ""
+    return ", ".join(paths[:3]) + more
+
+
+def _by_path(description: Description) -> dict[str, list[Any]]:
+    return {path: rest for path, *rest in description}
+
+
 def _of_0_1(saved: Description, own: Description) -> Description:
     """Returns a description with current paths in place of those of version 0.1.
 
     Outer optimizers had a list of leaves in place of the tree of the parameters, and
     early checkpoints describe only leaves.
     """
-    ours = {path: rest for path, *rest in own}
+    ours = _by_path(own)
     found = []
     if all(len(entry) == 3 for entry in saved):
         found = [entry for entry in own if len(entry) == 2]
@@ -247,13 +277,8 @@ def _is_same_class(before: str, now: str) -> bool:
     return not any(x.__qualname__ == before for x in classes)
 
 
-def compare_numbers(step: int, saved: PyTree, own: PyTree) -> None:
-    """Compares the numbers of optimizers that equal states keep.
-
-    The fields in the `constants` of a state class must be equal. What
-    `optax.inject_hyperparams` keeps continues: a program may have been started again
-    with other numbers, which have no effect.
-    """
+def check_constants(step: int, saved: PyTree, own: PyTree) -> None:
+    """Checks that two states agree in the fields that classes list in `constants`."""
 
     def has_constants(node):
         return bool(told(node, "constants"))
@@ -262,11 +287,18 @@ def compare_numbers(step: int, saved: PyTree, own: PyTree) -> None:
         for name in ours.constants:
             before, now = _numbers(getattr(theirs, name)), _numbers(getattr(ours, name))
             if now and before != now:
-                raise ValueError(
-                    f"the checkpoint of step {step} has a different model or optimizer"
-                    f": at {jax.tree_util.keystr(path)}.{name} it has {before[0]:.6g}, "
-                    f"expected {now[0]:.6g}."
+                raise _different(
+                    step,
+                    f"at {jax.tree_util.keystr(path)}.{name} it has {before[0]:.6g}, "
+                    f"expected {now[0]:.6g}",
                 )
+
+
+def report_hyperparams(step: int, saved: PyTree, own: PyTree) -> None:
+    """Warns if a program starts again with other numbers, which have no effect.
+
+    What `optax.inject_hyperparams` keeps is part of the state, and continues.
+    """
     kinds = optax.InjectHyperparamsState, optax.InjectStatefulHyperparamsState
     for _, theirs, ours in _pairs(saved, own, lambda x: isinstance(x, kinds)):
         for name, value in ours.hyperparams.items():

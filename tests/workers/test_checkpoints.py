@@ -600,6 +600,9 @@ def test_schedules_continue_with_other_workers(tmp_path, injected):
 
     params, opt_state = initial(before)
     opt_state = jax.tree.map(lambda x: x + 90 if x.dtype == jnp.int32 else x, opt_state)
+    # Each worker has its own moments.
+    mu = before.shard(np.arange(24, dtype=np.float32).reshape(8, 3))
+    opt_state = opt_state[0]._replace(mu=mu), opt_state[1]
     with Checkpoints(tmp_path, before) as checkpoints:
         checkpoints.save(90, params, opt_state)
     with Checkpoints(tmp_path, after) as checkpoints:
@@ -946,7 +949,7 @@ LATER = {
     "another name": (later("Renamed", "count", "mean"), []),
     "a new field": (later("Old", "count", "scale", "mean"), ["scale is new"]),
     "a field less": (later("Old", "mean"), ["count is not used"]),
-    "all of it": (later("Other", "extra", "mean"), ["extra is new", "not used"]),
+    "name and field": (later("Other", "count", "extra", "mean"), ["extra is new"]),
 }
 
 
@@ -1350,7 +1353,7 @@ def test_states_that_other_workers_cannot_take_over_are_refused(tmp_path):
             checkpoints.restore(*half, init=tx.init)
         with pytest.raises(ValueError, match="does not return optimizer states"):
             checkpoints.restore(*like, init=optax.identity().init)
-        with pytest.raises(ValueError, match="pass the whole state"):
+        with pytest.raises(ValueError, match="Pass the same trees as in save"):
             checkpoints.restore(like, init=tx.init)
 
 
