@@ -1,7 +1,8 @@
 """The class `Checkpoints`."""
 
 import collections
-import json
+import functools
+import importlib
 import logging
 import math
 import os
@@ -17,7 +18,13 @@ import jax
 from decentral_jax._core.checks import check_int, check_leading_axes, check_step
 from decentral_jax._core.numbers import PyTree
 from decentral_jax.checkpoints._arrays import SavedArrays, to_write
-from decentral_jax.checkpoints._files import DIGESTS, FORMAT, STATE, Folder
+from decentral_jax.checkpoints._files import (
+    DIGESTS,
+    FORMAT,
+    STATE,
+    Folder,
+    encode_notes,
+)
 from decentral_jax.checkpoints._other_workers import Integers, start_anew
 from decentral_jax.checkpoints._parts import find_trained
 from decentral_jax.checkpoints._state import (
@@ -28,7 +35,6 @@ from decentral_jax.checkpoints._state import (
     get,
     match,
     report_hyperparams,
-    to_json,
 )
 from decentral_jax.processes._agreement import agrees, on_first, tell_all
 from decentral_jax.processes._environment import patience
@@ -115,7 +121,7 @@ class Checkpoints:
         self, folder: str | os.PathLike, workers: Workers, keep: int | None = 3
     ):
         try:
-            import orbax.checkpoint as ocp
+            importlib.import_module("orbax.checkpoint")
         except ImportError as error:
             raise ImportError(
                 "checkpoints need Orbax: pip install orbax-checkpoint."
@@ -130,12 +136,18 @@ class Checkpoints:
                 "by CUDA_VISIBLE_DEVICES."
             )
         self._workers = workers
-        # Orbax's CheckpointManager would also count, and delete, unrelated folders.
-        self._orbax: PyTree = ocp.StandardCheckpointer()
         self._shared = False  # whether all processes are known to see the folder
         # The background thread that completes the latest checkpoint, and its error.
         self._sealing: threading.Thread | None = None
         self._error: BaseException | None = None
+
+    @functools.cached_property
+    def _orbax(self) -> Any:
+        """The writer of arrays. After `close`, the next save starts a new one."""
+        import orbax.checkpoint as ocp
+
+        # Orbax's CheckpointManager would also count, and delete, unrelated folders.
+        return ocp.StandardCheckpointer()
 
     def __enter__(self) -> "Checkpoints":
         return self
@@ -162,11 +174,13 @@ class Checkpoints:
             statistics, step counters and PRNG keys may be part of it, or be passed as
             further trees.
           data: JSON values or bytes, equal in all processes, such as the epoch. NumPy
-            arrays and scalars are restored as lists and numbers.
+            arrays and scalars are restored as lists and numbers. At most 1 GiB as JSON,
+            in fewer than 200 levels of lists and dictionaries.
 
         Raises:
           ValueError: If the folder holds a complete checkpoint of a later step, which
-            `restore` would prefer; or if not all processes see the folder.
+            `restore` would prefer; if `data` exceeds its limits; or if not all
+            processes see the folder.
           RuntimeError: If the previous save failed in the background.
         """
         # Only one save runs at a time.
@@ -176,13 +190,6 @@ class Checkpoints:
             raise TypeError("save needs a state: call save(step, params, opt_state).")
         shape, axes = self._workers.shape, len(self._workers.shape)
         check_leading_axes("state", state, shape)
-        try:
-            data = json.loads(json.dumps(data, default=to_json))
-        except (TypeError, ValueError) as error:
-            raise TypeError(
-                f"data must hold JSON values or NumPy arrays: {error}. Convert "
-                "other values to lists, numbers, and strings."
-            ) from error
         saved = to_write(jax.tree.leaves(state), axes)
         notes = {
             "format": FORMAT,
@@ -191,10 +198,12 @@ class Checkpoints:
             "state": describe(state, axes),
             "once": [i for i, x in enumerate(saved) if x.shape[:axes] != shape],
             "data": data,
+            "run": self._folder.run,
         }
+        text = encode_notes(notes)
         # Processes in different steps would write parts that do not fit together.
         call = f"Checkpoints.save of step {step}"
-        name, token = on_first(call, self._folder.claim, step, notes)
+        name, token = on_first(call, self._folder.claim, step, text)
         folder = self._folder.path / name
         self._check_shared(folder)
         # Orbax refuses arrays without entries, and trees without arrays.
@@ -259,9 +268,13 @@ class Checkpoints:
         workers, axes = self._workers, len(self._workers.shape)
         check_leading_axes("like", like, workers.shape)
         # They are called only when the workers change, perhaps weeks later.
-        for argument, value in ("parts", parts), ("integers", integers):
+        functions = ("parts", parts, "state"), ("integers", integers, "path, old")
+        for argument, value, takes in functions:
             if value is not None and not callable(value):
-                raise TypeError(f"{argument} must be a function, got {value!r}.")
+                raise TypeError(
+                    f"{argument} must be a function, got {type(value).__name__}: pass "
+                    f"{argument}=lambda {takes}: ..., or leave it out."
+                )
         # Process 0 chooses the checkpoint for all processes.
         found = on_first("Checkpoints.restore", self._folder.latest)
         if found is None:
@@ -322,7 +335,8 @@ class Checkpoints:
         try:
             self.wait()
         finally:
-            self._orbax.close()
+            if (orbax := vars(self).pop("_orbax", None)) is not None:
+                orbax.close()
 
     def _check_shared(self, folder: Path) -> None:
         """Checks once that all processes see a folder. Orbax would wait forever."""

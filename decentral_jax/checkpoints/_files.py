@@ -1,7 +1,6 @@
 """Checkpoint folders: their order, and the verification of their files."""
 
 import hashlib
-import json
 import logging
 import os
 import re
@@ -10,6 +9,10 @@ import uuid
 from pathlib import Path
 from typing import Any
 
+from decentral_jax._core import bounded_json
+from decentral_jax._core.bounded_json import GIB, MIB, LimitError
+from decentral_jax.checkpoints._state import to_json
+
 logger = logging.getLogger("decentral_jax.checkpoints")
 
 DIGESTS, NOTES, STATE = "digests.json", "notes.json", "state"
@@ -17,10 +20,17 @@ DIGESTS, NOTES, STATE = "digests.json", "notes.json", "state"
 FORMAT = 2
 DELETED = ".deleted"  # end of the names of folders that are being deleted
 EARLY_NOTES = "notes/metadata"  # of early checkpoints of version 0.1
+# The notes hold the user's data, such as the history of tens of millions of gradients.
+MAX_NOTES_BYTES = GIB
+MAX_DIGESTS_BYTES = 64 * MIB  # enough for 400,000 files
 
 
 class Damage(Exception):
     """A checkpoint is unfinished, damaged, or not written by this library."""
+
+
+class Unread(Damage):
+    """A checkpoint could not be verified within the limits, and may be intact."""
 
 
 def rank(folder: Path) -> tuple[int, int]:
@@ -37,43 +47,77 @@ def attempts(folder: Path) -> list[tuple[tuple[int, int], Path]]:
     return sorted(x for x in named if x[0][0] >= 0)
 
 
+def encode_notes(notes: dict[str, Any]) -> str:
+    """Returns the text of the notes, unless `verified` would refuse it."""
+    try:
+        return bounded_json.dumps(notes, MAX_NOTES_BYTES, default=to_json)
+    except LimitError as error:
+        raise LimitError(
+            f"data does not fit into {NOTES}, as {error}: write it to a file of its "
+            "own, and pass the name of that file as data."
+        ) from None
+    except (TypeError, ValueError) as error:
+        raise TypeError(
+            f"data must hold JSON values or NumPy arrays: {error}. Convert "
+            "other values to lists, numbers, and strings."
+        ) from error
+
+
 def verified(folder: Path) -> dict[str, Any]:
     """Verifies all files of a checkpoint, and returns its notes."""
     # The notes are written first, the digests last.
-    if not (folder / NOTES).exists() and not (folder / EARLY_NOTES).exists():
+    if not (folder / NOTES).is_file() and not (folder / EARLY_NOTES).is_file():
         raise Damage(f"{NOTES} is missing, so this library did not write it")
-    if not (folder / DIGESTS).exists():
+    if not (folder / DIGESTS).is_file():
         raise Damage("it is unfinished")
     try:
-        digests = json.loads((folder / DIGESTS).read_text())
+        digests = bounded_json.load(folder / DIGESTS, MAX_DIGESTS_BYTES)
+    except LimitError as error:
+        raise Unread(f"{DIGESTS} is refused, as {error}") from None
     except ValueError:
         digests = None
     if not isinstance(digests, dict) or not {NOTES, EARLY_NOTES} & digests.keys():
         raise Damage(f"{DIGESTS} is damaged")
-    # Every file with a digest must exist and be unchanged. Other files do no harm.
-    files = {str(p.relative_to(folder)) for p in folder.rglob("*") if p.is_file()}
-    for name, digest in digests.items():
-        if name not in files:
-            raise Damage(f"{name} is missing")
-        if digest_of(folder / name) != digest:
-            raise Damage(f"{name} is damaged")
-    if NOTES not in digests:
-        return _early_notes(folder)
-    notes = json.loads((folder / NOTES).read_text())
-    if notes["format"] not in (1, FORMAT):
-        # To skip it would continue from an older checkpoint, or from the beginning.
+    file = folder / (NOTES if NOTES in digests else EARLY_NOTES)
+    # To skip a checkpoint that may be intact would continue from an older one, or from
+    # the beginning: too large notes and later formats are errors.
+    try:
+        bounded_json.check_size(file.stat().st_size, MAX_NOTES_BYTES)
+        _check_files(folder, digests)
+        notes = bounded_json.load(file, MAX_NOTES_BYTES)
+    except LimitError as error:
         raise ValueError(
-            f"the checkpoint {folder} has format {notes['format']}, and this version "
-            f"reads formats up to {FORMAT}: a later version of decentral_jax "
+            f"{file} is refused, as {error}: move {folder} elsewhere to continue from "
+            "an earlier checkpoint, or pass another folder to start a new run."
+        ) from None
+    except ValueError:
+        notes = None
+    if not isinstance(notes, dict):
+        raise Damage(f"{file.name} is no JSON object, so this library did not write it")
+    if NOTES not in digests:
+        return _early_notes(folder, notes)
+    if notes.get("format") not in (1, FORMAT):
+        raise ValueError(
+            f"the checkpoint {folder} has format {notes.get('format')!r:.40}, and this "
+            f"version reads formats up to {FORMAT}: a later version of decentral_jax "
             "wrote it. Install that version, or pass another folder to start a new "
             "run."
         )
     return notes
 
 
-def _early_notes(folder: Path) -> dict[str, Any]:
-    """Returns the notes of an early checkpoint, which describe only leaves."""
-    notes = json.loads((folder / EARLY_NOTES).read_text())
+def _check_files(folder: Path, digests: dict[str, Any]) -> None:
+    """Checks that every file with a digest is unchanged. Other files do no harm."""
+    files = {str(p.relative_to(folder)) for p in folder.rglob("*") if p.is_file()}
+    for name, digest in digests.items():
+        if name not in files:
+            raise Damage(f"{name!r:.200} is missing")
+        if digest_of(folder / name) != digest:
+            raise Damage(f"{name!r} is damaged")
+
+
+def _early_notes(folder: Path, notes: dict[str, Any]) -> dict[str, Any]:
+    """Converts the notes of an early checkpoint, which describe only leaves."""
     axes, state = len(notes["workers"]), []
     for path, shape, dtype in notes["leaves"]:
         for old, new in (
@@ -123,7 +167,8 @@ class Folder:
         if "[" in str(self.path):
             raise ValueError(
                 f"folder must be a path without brackets, got {str(self.path)!r}: "
-                "Orbax would take them for a pattern, and never find the arrays again."
+                "Orbax would take them for a pattern, and never find the arrays again. "
+                "Use parentheses instead."
             )
         if self.path.exists() and not self.path.is_dir():
             raise NotADirectoryError(
@@ -133,8 +178,9 @@ class Folder:
         self._keep = keep
         self.run = uuid.uuid4().hex  # as in the notes of this run's checkpoints
         self._damaged: set[str] = set()  # names of folders
+        self._unread: set[str] = set()  # those of them that must never be deleted
 
-    def claim(self, step: int, notes: dict[str, Any]) -> tuple[str, str]:
+    def claim(self, step: int, notes: str) -> tuple[str, str]:
         """Creates a new folder for a checkpoint, after all others of its step.
 
         Returns the name of the folder, and a name that no other save has.
@@ -150,8 +196,8 @@ class Folder:
             if later and self._whole(folder) is not None:
                 raise ValueError(
                     f"{self.path} holds a checkpoint of step {order[0]}, which "
-                    f"restore prefers over step {step}: restore it before you "
-                    "continue, pass another folder to start a new run, or remove it."
+                    f"restore prefers over step {step}: restore it and continue from "
+                    "its step, pass another folder to start a new run, or remove it."
                 )
         while True:
             folder = self.path / (f"{step}.{attempt}" if attempt else str(step))
@@ -160,7 +206,7 @@ class Folder:
                 break
             except FileExistsError:  # Another program has just created it.
                 attempt += 1
-        (folder / NOTES).write_text(json.dumps({**notes, "run": self.run}))
+        (folder / NOTES).write_text(notes)
         return folder.name, uuid.uuid4().hex
 
     def complete(self, folder: Path) -> None:
@@ -174,7 +220,7 @@ class Folder:
         # Renaming is atomic: the file of digests appears only when complete.
         partial = folder / f"{DIGESTS}.partial"
         with partial.open("w") as file:
-            json.dump(digests, file)
+            file.write(bounded_json.dumps(digests, MAX_DIGESTS_BYTES))
             file.flush()
             os.fsync(file.fileno())
         partial.rename(folder / DIGESTS)
@@ -191,12 +237,15 @@ class Folder:
         for _, folder in attempts(self.path):
             if folder == sealed:
                 break
+            if folder.name in self._unread or not (folder / NOTES).is_file():
+                continue
             left = folder.name in self._damaged and not (folder / DIGESTS).exists()
             try:
-                if json.loads((folder / NOTES).read_text())["run"] == self.run or left:
+                notes = bounded_json.load(folder / NOTES, MAX_NOTES_BYTES)
+                if notes["run"] == self.run or left:
                     before.append(folder)
             except (OSError, ValueError, TypeError, LookupError):
-                continue  # Not a checkpoint of this library.
+                continue  # Not a checkpoint of this library, or beyond the limits.
         # From the latest to the earliest, keep one complete checkpoint per step until
         # there are `keep` of them, and delete all others.
         kept = {rank(sealed)[0]}
@@ -225,5 +274,7 @@ class Folder:
             return verified(folder)
         except (OSError, Damage) as problem:
             self._damaged.add(folder.name)
+            if isinstance(problem, Unread):
+                self._unread.add(folder.name)
             logger.warning("the checkpoint %s is skipped: %s", folder, problem)
             return None

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from decentral_jax._core.bounded_json import LimitError
 from decentral_jax._core.numbers import with_dtypes_of
 from decentral_jax.checkpoints import Checkpoints
 from decentral_jax.engine._programs import Device, Model
@@ -96,6 +97,7 @@ class Saver:
         self._folder = str(folder)
         self._device = device
         self._synchronous = synchronous
+        self._saved = 0  # gradients in the latest checkpoint
 
     def save(self, state: State) -> None:
         """Saves in the background; the arrays may be donated after this call."""
@@ -106,7 +108,20 @@ class Saver:
             "replaced": state.replaced,
             **{name: getattr(state, name) for name in NUMBERS},
         }
-        self.checkpoints.save(len(state.applied), *_stacked(state), data=data)
+        try:
+            self.checkpoints.save(len(state.applied), *_stacked(state), data=data)
+        except LimitError as error:
+            remedy = "return smaller metrics from gradient"
+            if self._saved:
+                remedy = (
+                    f"call run with num_gradients={self._saved} to get the result of "
+                    "the last one, and start from it in another folder"
+                )
+            raise ValueError(
+                f"the history of {len(state.applied)} gradients and their metrics is "
+                f"larger than the limit of a checkpoint: {remedy}."
+            ) from error
+        self._saved = len(state.applied)
 
     def restore(self, state: State, num_gradients: int) -> State:
         """Returns the state of the latest complete checkpoint, or the given one."""
@@ -136,6 +151,7 @@ class Saver:
                 f"in the checkpoint in {self._folder!r}, got {num_gradients}. To start "
                 "a new run, pass another folder."
             )
+        self._saved = found.step
         logger.info("continues from the checkpoint of %d gradients", found.step)
         params, opt_state, model_state = jax.device_put(
             jax.tree.map(lambda x: x[0], found.state), self._device
