@@ -1,0 +1,157 @@
+"""Every call that reads a file or a message is bounded, and every limit is documented.
+
+New code reads through `_core/bounded_json.py` or `_core/bounded_npz.py`, and gets a row
+in `docs/limits.md`. Any other call that reads needs an entry in `BOUNDED`.
+"""
+
+import ast
+import importlib
+import re
+from pathlib import Path
+
+import pytest
+
+from decentral_jax._core.bounded_json import GIB, KIB, MAX_DEPTH, MIB
+from decentral_jax._core.text_files import MAX_CELL_LENGTH
+
+ROOT = Path(__file__).parents[2]
+FOLDERS = "decentral_jax", "experiments", "docs/examples", "docs/recipes"
+# Calls that take in as much as they are given.
+READS = re.compile(
+    r"(json|pickle|tomllib|yaml|marshal)\.(safe_)?loads?"
+    r"|(j?np|numpy)\.(load|loadtxt|genfromtxt|fromfile)"
+    r"|(gzip|zlib|lzma|bz2|tarfile|zipfile)\.(decompress|open|\w+File)"
+    r"|csv\.(reader|DictReader)|(.*\.)?(NpzFile|urlopen)"
+    r"|.*\.(read|readlines?|read_text|read_bytes|recv\w*|makefile)"
+)
+OWN_READERS = {"bounded_json.read_bytes", "dj.data.read_text"}
+OWN_READERS |= {"Answer.read", "Request.read", "saved.read"}
+
+# The calls of each file, by what bounds them.
+BOUNDED = {
+    "they are the bounded readers, and check the size first": {
+        "_core/bounded_json.py": "open file.read json.loads",
+        "_core/bounded_npz.py": "numpy.lib.npyio.NpzFile NpzFile",
+        "experiments/data/files.py": "gzip.GzipFile file.read",
+        "experiments/data/images.py": "tarfile.open file.read",
+    },
+    "they parse what a bounded reader has returned": {
+        "_core/text_files.py": "csv.reader",
+        "metrics/_files.py": "csv.reader file.read",
+        "experiments/report.py": "csv.reader",
+        "experiments/training/loop.py": "pickle.loads",
+        "docs/examples/fine_tuning.py": "json.loads",
+    },
+    "they take pieces, and limit or drop what they collect": {
+        "checkpoints/_files.py": "file.open",
+        "processes/_output.py": "os.read",
+        "processes/_rendezvous.py": "connection.recv connection.recv connection.recv",
+        "processes/_watch.py": "self._sockets[rank].recv",
+    },
+    "ZeroMQ's option MAXMSGSIZE limits each frame": {
+        "peers/__main__.py": "socket.recv",
+        "peers/_key.py": "door.recv_multipart",
+        "peers/_links.py": "self.sockets.server.recv_multipart "
+        "link.connection.socket.recv_multipart",
+        "peers/_presence.py": "connection.socket.recv",
+    },
+    "process 0 of the same job has read it within the limits of checkpoints": {
+        "processes/_agreement.py": "json.loads",
+    },
+    "they read the repository or the kernel, or copy files of a model": {
+        "planning/_reach.py": "Path('/proc/sys/net/ipv4/ip_local_port_range')"
+        ".read_text",
+        "experiments/html_report.py": "STYLE_SHEET.read_text CODE.read_text",
+        "experiments/runs/tables.py": "(docs/PAGE).read_text page.read_text",
+        "experiments/training/provenance.py": "file.read_text",
+        "docs/examples/fine_tuning.py": "file.read_bytes",
+    },
+}
+
+# The constant behind each row of the table, by the first words of the row.
+LIMITS = {
+    "the notes": "decentral_jax.checkpoints._files.MAX_NOTES_BYTES",
+    "the digests": "decentral_jax.checkpoints._files.MAX_DIGESTS_BYTES",
+    "a file of metrics": "decentral_jax.metrics._files.MAX_FILE_BYTES",
+    "a row of `JSONLines`": "decentral_jax.metrics._files.MAX_ROW_BYTES",
+    "a text": "decentral_jax.data._text.MAX_TEXT_BYTES",
+    "a trace": "decentral_jax.traces._MAX_BYTES",
+    "the record of a peer": "decentral_jax.peers._records.MAX_FILE_BYTES",
+    "a line of such": "decentral_jax.peers._records.MAX_LINE_BYTES",
+    "a message": "decentral_jax.processes._rendezvous.MAX_MESSAGE_BYTES",
+    "a frame between peers": "decentral_jax.peers._messages.FRAME",
+    "the state of a peer": "decentral_jax.peers._messages.MAX_STATE_BYTES",
+    "a file of a data set": "experiments.limits.MAX_DATA_BYTES",
+    "a result": "experiments.limits.MAX_RESULT_BYTES",
+    "`run.json`": "experiments.limits.MAX_RECORD_BYTES",
+}
+
+
+def reading_calls(source):
+    """Returns the names of all calls in a program that read without a limit."""
+    names = []
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.ImportFrom):  # as in `from json import loads`
+            imported = (f"{node.module}.{alias.name}" for alias in node.names)
+            if not node.module.startswith(("decentral_jax", "experiments")):
+                names += filter(READS.fullmatch, imported)
+        if not isinstance(node, ast.Call):
+            continue
+        name = ast.unparse(node.func).replace(" ", "")
+        arguments = [ast.unparse(x) for x in (*node.args, *node.keywords)]
+        # A copy of a value, as in `json.loads(json.dumps(value))`, reads nothing.
+        is_copy = arguments and re.match(r"\w+\.dumps\(", arguments[0])
+        writes = any(
+            re.fullmatch(r"(mode=)?'[wax]b?'|os\.O_WRONLY", x) for x in arguments
+        )
+        opens = name.rpartition(".")[2] == "open" and not writes
+        if (READS.fullmatch(name) or opens) and not is_copy and name not in OWN_READERS:
+            names.append(name)
+    return names
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    "source",
+    [
+        "json.loads(line)",
+        "from json import load",
+        "(folder / name).read_text()",
+        "[line for line in open(path)]",
+        "path.open('rb')",
+        "np.load(path)",
+        "gzip.decompress(content)",
+        "socket.recv_json()",
+    ],
+)
+def test_a_new_reader_would_be_found(source):
+    assert len(reading_calls(source)) == 1
+
+
+def test_every_reader_is_bounded():
+    found = [
+        (path.relative_to(ROOT).as_posix().removeprefix("decentral_jax/"), name)
+        for folder in FOLDERS
+        for path in (ROOT / folder).rglob("*.py")
+        for name in reading_calls(path.read_text("utf-8"))
+    ]
+    expected = [
+        (file, name)
+        for files in BOUNDED.values()
+        for file, names in files.items()
+        for name in names.split()
+    ]
+    assert sorted(found) == sorted(expected), __doc__
+
+
+def test_the_table_states_the_limits_of_the_code():
+    page = (ROOT / "docs/limits.md").read_text("utf-8")
+    units = {"KiB": KIB, "MiB": MIB, "GiB": GIB}
+    rows = re.findall(r"^\| (.*?) \| (\d+) ([KMG]iB)", page, re.M)
+    for (row, number, unit), (words, name) in zip(rows, LIMITS.items(), strict=True):
+        module, _, constant = name.rpartition(".")
+        limit = getattr(importlib.import_module(module), constant)
+        assert row.startswith(words)
+        assert int(number) * units[unit] == limit, row
+    assert f"| {MAX_DEPTH} levels |" in page
+    assert f"| {MAX_CELL_LENGTH:,} characters |" in page
