@@ -51,3 +51,12 @@ def test_among_many_leaves_of_which_one_moves_on_one_worker(layout):
     params = trained(COMPRESSORS[0], shapes, layout, only_first=True)
     assert [(x != 1).any() for x in params] == [True, False] * 12
     assert all((x == x[0]).all() for x in params)
+
+
+def test_a_small_leaf_costs_one_bit():
+    def sent(params):
+        tx = dj.error_feedback(COMPRESSORS[0])
+        return dj.communication_costs(tx, params, axis_sizes={"workers": 8}).bytes_sent
+
+    # Each of the seven other workers gets three bytes for 24 leaves.
+    assert sent([jnp.zeros(8)] * 24)[0] == sent(jnp.zeros(8 * 24))[0] + 7 * 3

@@ -56,7 +56,7 @@ PER_STEP = {
     # Five values in 4 bytes and five positions in 1 byte, to all other workers.
     "ef_sgd_top_one": ((N - 1) * 5 * 5,),
     # Eight parts of two entries: an entry and its position, and two signs and a scale.
-    "ef_sgd_bidirectional": ((N - 1) * (4 + 4) + (N - 1) * (1 + 4 + 1),),
+    "ef_sgd_bidirectional": ((N - 1) * (4 + 4) + (N - 1) * (1 + 4),),
     "def_sgd_block": (all_reduce(4 * 4),),
     "def_a_sgd": (all_reduce(BYTES / 2),),
     # Five values and five indices, to all other workers.
