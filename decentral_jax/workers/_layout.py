@@ -283,8 +283,8 @@ def sizes_of(shape: int | Mapping[str, int], axis_name: AxisName) -> dict[str, i
         if isinstance(axis_name, tuple):
             raise TypeError(
                 f"axis_name must be a string if shape={shape} is a number, got "
-                f"{axis_name}: pass a mapping from these names to their sizes as shape, "
-                "and leave out axis_name."
+                f"{axis_name}: pass a mapping from these names to their sizes as "
+                "shape, and leave out axis_name."
             )
         return {axis_name: check_int("shape", shape, 1)}
     if not shape:
