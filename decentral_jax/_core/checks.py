@@ -3,6 +3,8 @@
 Every message names the argument, its value, and what to pass instead.
 """
 
+import functools
+import logging
 import math
 import numbers
 import operator
@@ -16,6 +18,8 @@ import optax
 from jax.core import Tracer
 
 from decentral_jax._core.numbers import LARGEST_COUNT, is_placeholder
+
+logger = logging.getLogger(__name__)
 
 Tree = TypeVar("Tree")
 
@@ -231,6 +235,38 @@ def check_nobody_missing(extra_args: Mapping[str, Any], who: str) -> None:
         )
 
 
+# The extra argument with which `accumulate` says that it has read `weight`: their sum.
+SUMMED_WEIGHT = "summed_weight"
+
+
+def check_weights_count(
+    extra_args: Mapping[str, Any], who: str, weighted: bool = False
+) -> None:
+    """Checks that a transformation that communicates gets no weight in vain.
+
+    `weighted` tells that it reads `worker_weight`. It never reads `weight`, but another
+    transformation in the same chain may, so that this is only worth a warning.
+    """
+    if not weighted and extra_args.get("worker_weight") is not None:
+        raise ValueError(
+            f"{who} cannot weigh workers, but received worker_weight: call update "
+            "without it, or use all_reduce_sgd, local_sgd, or diloco without a "
+            "topology."
+        )
+    if extra_args.get("weight") is not None and SUMMED_WEIGHT not in extra_args:
+        warn_of_unread_weight(who)
+
+
+@functools.cache
+def warn_of_unread_weight(who: str) -> None:
+    logger.warning(
+        "%s does not read weight, which counts only between the batches of "
+        "dj.accumulate: to weigh workers in all_reduce_sgd, local_sgd, or diloco, pass "
+        "worker_weight to update",
+        who,
+    )
+
+
 def check_arrays(name: str, tree: Any) -> None:
     """Checks that all leaves are arrays or numbers, not functions or strings."""
     # JAX would reject functions, as in modules of Equinox, later and obscurely.
@@ -270,13 +306,29 @@ def _where(path: tuple[Any, ...]) -> str:
 
 def check_active(active: jax.typing.ArrayLike) -> jax.Array:
     """Returns `active` as a boolean scalar, not the booleans of all workers."""
-    active = jnp.asarray(active)
-    if active.shape or active.dtype != bool:
+    return check_flag("active", active)
+
+
+def check_flag(name: str, value: jax.typing.ArrayLike) -> jax.Array:
+    """Returns an extra argument of `update` as a boolean scalar."""
+    value = jnp.asarray(value)
+    if value.shape or value.dtype != bool:
         raise TypeError(
-            f"active must be one boolean per worker, got shape {active.shape} and "
-            f"dtype {active.dtype}: pass this worker's own boolean."
+            f"{name} must be one boolean per worker, got shape {value.shape} and "
+            f"dtype {value.dtype}: pass this worker's own boolean."
         )
-    return active
+    return value
+
+
+def check_weight(name: str, value: Any) -> jax.Array:
+    """Returns a weight as a float32 scalar. A negative one counts as 0."""
+    if jnp.shape(value):
+        raise ValueError(
+            f"{name} must be one number per worker, got shape {jnp.shape(value)}: "
+            "pass the sum over the batch, such as mask.sum()."
+        )
+    value = jnp.asarray(value, jnp.float32)
+    return jnp.where(value > 0, value, 0)
 
 
 def check_dtypes(name: str, tree: Any, kind: Any) -> None:

@@ -12,6 +12,7 @@ from decentral_jax._core.checks import (
     check_nobody_missing,
     check_optimizer,
     check_trees,
+    check_weights_count,
     require_params,
 )
 from decentral_jax._core.numbers import PyTree, advance, cast_like, wide
@@ -84,6 +85,7 @@ def replay(
 
     def update_fn(updates, state, params=None, **extra_args):
         check_nobody_missing(extra_args, "replay")
+        check_weights_count(extra_args, "replay")
         params = require_params(params, "replay")
         check_trees("params", params)
         check_trees("updates", updates, params)

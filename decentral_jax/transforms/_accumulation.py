@@ -4,17 +4,21 @@
 it sends, and discards most results. Here, a `cond` on a step counter skips both.
 """
 
-from typing import NamedTuple
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
 from decentral_jax._core.checks import (
+    SUMMED_WEIGHT,
     check_axis_name,
+    check_flag,
     check_int,
     check_optimizer,
     check_trees,
+    check_weight,
 )
 from decentral_jax._core.numbers import wide_zeros, with_dtypes_of
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
@@ -45,9 +49,28 @@ class AccumulationState(NamedTuple):
     micro_step: jax.typing.ArrayLike  # shape=(), dtype=int32: gradients in the sum
     total: optax.Updates  # sum of this worker's gradients, at least float32
     inner: optax.OptState  # state of the optimizer
-    # The sum of the weights less the number of gradients, so that 0 means equal weights
-    # in checkpoints without this field: shape=(), dtype=float32.
+    # shape=(), dtype=float32: the sum of the weights, in the form of `_excess`. 0 means
+    # that they are all 1, as in checkpoints without this field.
     excess: jax.typing.ArrayLike = 0.0
+
+
+def _excess(weights: jax.Array, count: jax.Array) -> jax.Array:
+    """Returns how a state stores the sum of the weights of `count` gradients.
+
+    Checkpoints hold `weights - count`, which is at least `-count`. That difference
+    would round small weights away. If their mean is below 1/2, the state therefore
+    holds `-count / mean`, which is below `-2 * count`.
+    """
+    mean = weights / count
+    is_small = (mean > 0) & (mean < 0.5)
+    return jnp.where(is_small, -count / jnp.where(is_small, mean, 1), weights - count)
+
+
+def _weights(excess: jax.Array, count: jax.Array) -> jax.Array:
+    """Returns the sum of the weights: the inverse of `_excess`."""
+    is_small = excess < -1.5 * count
+    reciprocal = -(count**2) / jnp.where(is_small, excess, 1)
+    return jnp.where(is_small, reciprocal, excess + count)
 
 
 def accumulate(
@@ -67,11 +90,17 @@ def accumulate(
     The weights :math:`w` are 1, unless `update` receives a `weight`. If losses are
     means over different numbers of tokens, pass these numbers, such as
     `weight=mask.sum()`: the result is the gradient of the mean over all tokens of this
-    worker.
+    worker. For the mean over the tokens of all workers, pass them as `worker_weight`
+    instead: the optimizer then gets their sum, as `dj.average_gradients` reads it.
 
     Micro-steps in between leave the parameters and the optimizer's state unchanged, and
-    send nothing. The optimizer gets extra arguments, such as `value` and `active`, from
-    the micro-step in which it takes its step. Gradients are summed in at least float32.
+    send nothing. The optimizer gets extra arguments, such as `value`, `active`, and
+    `weight`, from the micro-step in which it takes its step. Gradients are summed in at
+    least float32.
+
+    Gradients in an unfinished sum have not moved the parameters. To use them at the end
+    of a run or an epoch, pass `flush=True` with the last one, on all workers: the
+    optimizer takes its step at once, and the next sum begins.
 
     Wrap the whole algorithm: `dj.d_psgd(dj.accumulate(...), ring)` would communicate in
     every micro-step. An ordering transformation and `dj.storm` must see every gradient,
@@ -104,27 +133,33 @@ def accumulate(
             jnp.zeros([], jnp.int32), total, state, jnp.zeros([], jnp.float32)
         )
 
-    def update_fn(updates, state, params=None, *, weight=1, **extra_args):
+    def update_fn(updates, state, params=None, *, flush=False, **extra_args):
         check_trees("updates", updates, state.total)
-        if jnp.shape(weight):
-            raise ValueError(
-                f"weight must be one number per worker, got shape {jnp.shape(weight)}: "
-                "pass the sum over the batch, such as mask.sum()."
-            )
-        weight = jnp.asarray(weight, jnp.float32)
+        weight = _weight_of(extra_args)
         # The mean over no tokens may be NaN.
         total = jax.tree.map(
-            lambda s, g: jnp.where(weight > 0, s + weight * g.astype(s.dtype), s),
+            lambda s, g: jnp.where(
+                weight > 0, s + weight.astype(s.dtype) * g.astype(s.dtype), s
+            ),
             state.total,
             updates,
         )
-        excess = state.excess + (weight - 1)
+        # A run that has resumed with fewer `steps` may have more gradients in its sum.
+        count = jnp.asarray(state.micro_step, jnp.int32) + 1
+        terms = count.astype(jnp.float32)
+        weights = _weights(jnp.asarray(state.excess, jnp.float32), terms - 1) + weight
+        if extra_args.get("worker_weight") is not None:
+            extra_args["worker_weight"] = weights
+        elif extra_args.get("weight") is not None:
+            extra_args[SUMMED_WEIGHT] = weights
 
         def step(total, inner_state):
             # If all weights are 0, the sum is 0, too.
-            weights = jnp.where(steps + excess > 0, steps + excess, 1)
+            divisor = jnp.where(weights > 0, weights, 1)
             mean = jax.tree.map(
-                lambda s, g: (s / weights).astype(g.dtype), total, updates
+                lambda s, g: (s / divisor.astype(s.dtype)).astype(g.dtype),
+                total,
+                updates,
             )
             new, after = inner.update(mean, inner_state, params, **extra_args)
             after = with_dtypes_of(after, inner_state)
@@ -138,11 +173,29 @@ def accumulate(
 
         # The master of `engine.run` has no worker axis.
         axis = WorkerAxis.bind_if_any(axis_name)
-        count = jnp.asarray(state.micro_step, jnp.int32) + 1
+        if flush is not False:
+            count = jnp.where(check_flag("flush", flush), steps, count)
         new, total, inner_state = axis.cond_every(
             steps, count, step, wait, total, state.inner
         )
-        excess = jnp.where(count % steps, excess, 0)
-        return new, AccumulationState(count % steps, total, inner_state, excess)
+        goes_on = count % steps != 0
+        excess = jnp.where(goes_on, _excess(weights, terms), 0)
+        micro_step = jnp.where(goes_on, count, 0)
+        return new, AccumulationState(micro_step, total, inner_state, excess)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def _weight_of(extra_args: Mapping[str, Any]) -> jax.Array:
+    """Returns the weight of a gradient, from the extra arguments of `update`."""
+    names = [k for k in ("weight", "worker_weight") if extra_args.get(k) is not None]
+    if not names:
+        return jnp.ones([], jnp.float32)
+    if len(names) > 1:
+        raise ValueError(
+            "accumulate takes weight or worker_weight, got both: pass only "
+            "worker_weight, which counts between batches and between workers."
+        )
+    # Inside another `accumulate`, a gradient is the mean of several.
+    (name,) = names
+    return check_weight(name, extra_args.get(SUMMED_WEIGHT, extra_args[name]))

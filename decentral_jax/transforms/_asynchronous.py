@@ -340,5 +340,5 @@ def delay_gradients(
         return delayed, DelayState(count, recent)
 
     return checked(
-        "delay_gradients", init_fn, update_fn, needs_params=False, active=True
+        "delay_gradients", init_fn, update_fn, needs_params=False, sends=False
     )

@@ -16,6 +16,7 @@ from decentral_jax._core.checks import (
     check_interval,
     check_optimizer,
     check_period,
+    check_weight,
     check_wire_dtype,
 )
 from decentral_jax._core.numbers import (
@@ -56,6 +57,11 @@ def average_gradients(
     all-reduce, each worker sends `2 (n - 1) / n` times the bytes of the gradient per
     step. `wire_dtype` is as in `dj.average`.
 
+    The `update` accepts the keyword argument `worker_weight`, one number :math:`w_i`
+    per worker, such as the tokens in its batch. The result is then
+    :math:`\sum_j w_j g_j / \sum_j w_j`, or 0 if all weights are 0, and a worker of
+    weight 0 may have a gradient that is NaN. The weights take a message of their own.
+
     Example:
       >>> import decentral_jax as dj, optax
       >>> tx = optax.chain(dj.average_gradients(), optax.adam(1e-3))
@@ -63,8 +69,11 @@ def average_gradients(
     check_wire_dtype(wire_dtype)
     check_axis_name(axis_name)
 
-    def update_fn(updates, state, params, **extra_args):
+    def update_fn(updates, state, params, *, worker_weight=None, **extra_args):
         check_dtypes("updates", updates, jnp.inexact)
+        if worker_weight is not None:
+            weight = check_weight("worker_weight", worker_weight)
+            updates = _times_share(updates, weight, axis_name, if_all_zero=0)
         return average(updates, axis_name, wire_dtype=wire_dtype), state
 
     return checked(
@@ -72,8 +81,22 @@ def average_gradients(
         optax.init_empty_state,
         update_fn,
         needs_params=False,
+        weighted=True,
         allows_complex=True,
     )
+
+
+def _times_share(
+    tree: PyTree, weight: jax.Array, axis_name: AxisName, if_all_zero: float
+) -> PyTree:
+    """Scales a worker's tree, so that the mean of all trees is their weighted mean.
+
+    The factor is w_i / mean(w), so that arrays are rounded as without weights.
+    """
+    weight = weight.astype(widest(tree))
+    mean = average(weight, axis_name)
+    share = jnp.where(mean > 0, weight / mean, if_all_zero)
+    return jax.tree.map(lambda x: weighted(x, share), tree)
 
 
 class PeriodicAveragingState(NamedTuple):
@@ -129,6 +152,10 @@ def average_parameters(
     matters only in the steps that send. Without a topology, the average is then that of
     the active workers, or of all if there are none, and all workers adopt it, as in
     federated averaging. With a topology, see `dj.mix`.
+
+    Without a topology, it also accepts `worker_weight`, one number per worker, such as
+    the size of its data set. The steps that send then compute the mean with these
+    weights, or with equal ones if all are 0. Other steps do not read it.
 
     A worker that has diverged adopts the average by an update, which is rounded like
     its own large parameters. With `outer`, `delay`, or `wire_dtype`, its next step
@@ -205,10 +232,13 @@ def average_parameters(
             states = tuple(outer_step.init(part.take(start)) for part in parts)
         return kind(jnp.zeros([], jnp.int32), start, states, covered(params))
 
-    def update_fn(updates, state, params, *, active=None, **extra_args):
+    def update_fn(
+        updates, state, params, *, active=None, worker_weight=None, **extra_args
+    ):
         count = advance(state.count, period * rounds)
         earlier = (count - 1) // period  # exchanges of each part
-        exchanged = partial(outer_step.update, number=earlier, active=active)
+        weight = _weight_of_worker(active, worker_weight)
+        exchanged = partial(outer_step.update, number=earlier, weight=weight)
         rule = _Rule(exchanged, blend if blends else None)
 
         def of_parts(act, later=0):
@@ -242,7 +272,23 @@ def average_parameters(
         return updates, kind(count, start, states, state.covers)
 
     name = "average_parameters" + " with exchange" * (exchange is not None)
-    return checked(name, init_fn, update_fn, active=exchange is None, elementwise=True)
+    name += " with a topology" * (topology is not None)
+    return checked(
+        name,
+        init_fn,
+        update_fn,
+        active=exchange is None,
+        weighted=topology is None,
+        elementwise=True,
+    )
+
+
+def _weight_of_worker(active: Any, worker_weight: Any) -> jax.Array | None:
+    """Returns how much a worker counts in an exchange; None if all count alike."""
+    if worker_weight is None:
+        return None if active is None else check_active(active)
+    weight = check_weight("worker_weight", worker_weight)
+    return weight if active is None else jnp.where(check_active(active), weight, 0)
 
 
 def _check_exchange(exchange: Any, topology: Any, wire_dtype: Any) -> None:
@@ -276,31 +322,28 @@ def _exchange(
     """Constructs an outer optimizer that first averages over workers, or neighbors.
 
     Its `update` takes displacements from a common model, which is `params`, or, without
-    one, the workers' parameters. `number` counts the exchanges so far.
+    one, the workers' parameters. `number` counts the exchanges so far. With a topology,
+    `weight` is a boolean, which says whether the worker is active.
     """
     outer = on_leaves(outer)
     if exchange is not None:
         outer = optax.chain(on_leaves(exchange), outer)
 
-    def averaged(tree, start, number, active):
+    def averaged(tree, start, number, weight):
         if topology is not None:
             if start is not None:
                 # Neighbors have moved from other models: send parameters.
                 tree = jax.tree.map(lambda z, d: z - wide(d), start, tree)
-            options = {"step": number, "active": active, "wire_dtype": wire_dtype}
+            options = {"step": number, "active": weight, "wire_dtype": wire_dtype}
             mixed = mix(tree, topology, axis_name, **options)
             return mixed if start is None else optax.tree.sub(start, mixed)
-        if active is not None:
-            # Average a_i x_i / mean(a), so that arrays are rounded as without `active`.
-            share = check_active(active).astype(widest(tree))
-            present = average(share, axis_name)
-            share = jnp.where(present > 0, share / present, 1)
-            tree = jax.tree.map(lambda x: weighted(x, share), tree)
         return average(tree, axis_name, wire_dtype=wire_dtype)
 
-    def update_fn(updates, state, params=None, *, number=None, active=None):
+    def update_fn(updates, state, params=None, *, number=None, weight=None):
+        if weight is not None and topology is None:
+            updates = _times_share(updates, weight, axis_name, if_all_zero=1)
         if exchange is None:
-            updates = averaged(updates, params, number, active)
+            updates = averaged(updates, params, number, weight)
         updates = jax.tree.map(wide, updates)
         # Plain averaging has no common model, and no outer optimizer.
         if params is None:

@@ -13,6 +13,7 @@ from decentral_jax._core.checks import (
     check_nobody_missing,
     check_optimizer,
     check_trees,
+    check_weights_count,
     require_params,
 )
 from decentral_jax._core.numbers import PyTree, with_dtypes_of
@@ -26,14 +27,17 @@ def checked(
     *,
     like: str | None = None,
     needs_params: bool = True,
+    sends: bool = True,
     active: bool = False,
+    weighted: bool = False,
     allows_complex: bool = False,
     elementwise: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
     """Constructs a transformation that checks what `init` and `update` receive.
 
     Updates and parameters must have the shapes of the field `like` of the state, or of
-    each other if None. `active` tells that `update` accepts missing workers. With
+    each other if None. If the transformation `sends` messages, `active` tells that
+    `update` accepts missing workers, and `weighted` that it reads `worker_weight`. With
     `allows_complex`, arrays may be complex, and their shapes are not compared.
     `elementwise` tells that all entries of the parameters are treated alike, except by
     an optimizer `on_leaves`, whose state is the field `inner` or `outer`, and by a
@@ -51,8 +55,10 @@ def checked(
         return init_fn(params)
 
     def update(updates, state, params=None, **extra_args):
-        if not active:
+        if sends and not active:
             check_nobody_missing(extra_args, name)
+        if sends:
+            check_weights_count(extra_args, name, weighted)
         if needs_params:
             require_params(params, name)
         if allows_complex:

@@ -16,6 +16,7 @@ from decentral_jax._core.checks import (
     check_nobody_missing,
     check_period,
     check_trees,
+    check_weights_count,
     require_params,
 )
 from decentral_jax._core.numbers import (
@@ -191,6 +192,7 @@ def error_feedback(
 
     def update_fn(updates, state, params=None, **extra_args):
         check_nobody_missing(extra_args, "error_feedback")
+        check_weights_count(extra_args, "error_feedback")
         is_attached = isinstance(state, ResidualState)
         if not is_attached:
             require_params(params, "error_feedback with detach or period")

@@ -98,6 +98,6 @@ def iterate_averaging(
     return checked(
         *("iterate_averaging", init_fn, update_fn),
         like="iterate",
-        active=True,
+        sends=False,
         elementwise=True,
     )

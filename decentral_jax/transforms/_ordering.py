@@ -16,6 +16,7 @@ from decentral_jax._core.checks import (
     check_int,
     check_nobody_missing,
     check_trees,
+    check_weights_count,
     require_params,
 )
 from decentral_jax._core.nnx import values
@@ -118,6 +119,7 @@ def ordering(
     def update_fn(updates, state, params=None, **extra_args):
         if for_all:
             check_nobody_missing(extra_args, name)
+            check_weights_count(extra_args, name)
         axis = WorkerAxis.bind(axis_name)
         leaves, structure = jax.tree.flatten(updates)
         batch = _batch_size(leaves, jax.tree.leaves(params), name)

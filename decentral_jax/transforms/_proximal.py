@@ -64,6 +64,6 @@ def proximal_term(
     return checked(
         *("proximal_term", init_fn, update_fn),
         like="start",
-        active=True,
+        sends=False,
         elementwise=True,
     )

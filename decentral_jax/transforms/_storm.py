@@ -100,4 +100,4 @@ def storm(weight: optax.ScalarOrSchedule) -> optax.GradientTransformationExtraAr
         state = StormState(count, seen, estimate, jnp.ones([], bool))
         return optax.tree.cast_like(estimate, updates), state
 
-    return checked("storm", init_fn, update_fn, like="params", active=True)
+    return checked("storm", init_fn, update_fn, like="params", sends=False)

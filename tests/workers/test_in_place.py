@@ -133,6 +133,13 @@ def test_each_lost_change_gets_a_warning(workers, change, kind, caplog):
     assert message.startswith(f"model has changed in place, at its {kind},")
 
 
+def test_new_metadata_stays(workers):
+    """The comparison with `nnx.jit` cannot show this, because it drops the change."""
+    model, _ = pair(workers)
+    workers.spmd(lambda model: model.bias.set_metadata(tag="new"), in_place=True)(model)
+    assert model.bias.get_metadata("tag") == "new"
+
+
 def test_random_streams_of_a_step_that_returns_its_state_advance(workers):
     def step(model, optimizer, rngs, x):
         update(model, optimizer, x)

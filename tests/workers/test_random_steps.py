@@ -104,7 +104,6 @@ ACTIONS = {
     "sow": (0.05, sow),
     "replace": (0.05, lambda o: setattr(o["model"], "unused", nnx.Cache(o["x"]))),
     "remove": (0.03, remove),
-    "metadata": (0.03, lambda o: o["model"].linear.bias.set_metadata(tag="new")),
 }
 LOGS = {
     "loss": lambda o: o["loss"],

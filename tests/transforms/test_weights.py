@@ -1,0 +1,201 @@
+"""Weights of gradients: between the batches of one worker, and between workers."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import decentral_jax as dj
+from decentral_jax._core import checks
+from tests.support.layouts import LAYOUTS, named, nested_vmap
+from tests.support.registry import ALGORITHMS
+
+GRADS = np.array([1.0, 5.0, -2.0, 4.0], np.float32)
+
+
+def updates_of(tx, grads, state=None, **arguments):
+    """Returns the updates of one worker, and its last state. Arguments are per step."""
+    params, updates = jnp.zeros(()), []
+    state = tx.init(params) if state is None else state
+    for i, grad in enumerate(grads):
+        extra_args = {name: values[i] for name, values in arguments.items()}
+        update, state = tx.update(grad, state, params, **extra_args)
+        params += update
+        updates.append(update)
+    return jnp.stack(updates), state
+
+
+@pytest.fixture
+def warnings(caplog):
+    checks.warn_of_unread_weight.cache_clear()
+    return caplog
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("scale", [1e-20, 1e-8, 1e-6, 0.2, 0.3, 1.0, 1e9])
+def test_the_scale_of_the_weights_does_not_matter(scale):
+    weights = np.array([0.0, 3.0, 1.0, 2.0])
+    tx = dj.accumulate(optax.sgd(1.0), 4)
+    updates, _ = updates_of(tx, GRADS, weight=scale * weights)
+    np.testing.assert_allclose(updates[-1], -np.average(GRADS, weights=weights), 1e-6)
+
+
+@pytest.mark.parametrize("weights", [(0.0, 0.0), (0.1, 0.2), (1.0, 1.0), (30.0, 9.0)])
+def test_a_stored_sum_of_weights_less_their_number_continues(weights):
+    tx = dj.accumulate(optax.sgd(1.0), 3)
+    state = tx.init(jnp.zeros(()))._replace(
+        micro_step=jnp.int32(2),
+        total=jnp.float32(GRADS[:2] @ weights),
+        excess=jnp.float32(sum(weights) - 2),
+    )
+    updates, _ = updates_of(tx, GRADS[2:3], state, weight=[0.5])
+    expected = np.average(GRADS[:3], weights=[*weights, 0.5])
+    np.testing.assert_allclose(updates, [-expected], rtol=1e-5)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("done", "steps"), [(7, 2), (6, 2), (4, 3), (1, 1), (3, 12)])
+def test_a_sum_continues_with_another_number_of_steps(done, steps):
+    _, state = updates_of(dj.accumulate(optax.sgd(1.0), 8), np.ones(done, np.float32))
+    tx = dj.accumulate(optax.sgd(1.0), steps)
+    updates, _ = updates_of(tx, np.ones(12, np.float32), state)
+    expected = np.where((done + np.arange(1, 13)) % steps, 0, -1)
+    np.testing.assert_allclose(updates, expected, rtol=1e-6)
+
+
+@pytest.mark.parametrize("specialize", [False, True])
+def test_flush_takes_a_step_with_an_unfinished_sum(specialize):
+    tx, workers = dj.accumulate(dj.all_reduce_sgd(1.0), 3), dj.Workers(2)
+
+    def step(state, grad, flush):
+        return tx.update(grad, state, flush=flush)
+
+    step = workers.spmd(step, shared_argnames="flush", specialize=specialize)
+    state, found = workers.replicate(tx.init(jnp.zeros(()))), []
+    for i in range(5):
+        update, state = step(state, jnp.array([i, i + 2.0]), i == 1)
+        found.append(update[0])
+    np.testing.assert_allclose(found, [0, -1.5, 0, 0, -4], rtol=1e-6)
+    with pytest.raises(ValueError, match="must be equal on all workers"):
+        workers.spmd(lambda s, g: tx.update(g, s, flush=g > 0))(state, jnp.ones(2))
+
+
+def test_the_optimizer_gets_the_weight_of_the_last_batch():
+    def update(updates, state, params=None, *, weight=1.0, **_):
+        return jnp.float32(weight), state
+
+    tx = dj.accumulate(optax.GradientTransformationExtraArgs(lambda _: (), update), 2)
+    np.testing.assert_array_equal(updates_of(tx, GRADS[:2], weight=[3, 7])[0], [0, 7])
+    np.testing.assert_array_equal(updates_of(tx, GRADS[:2])[0], [0, 1])
+
+
+@pytest.mark.parametrize("name", ["weight", "worker_weight"])
+def test_nested_sums_count_all_weights(name):
+    tx, weights = dj.accumulate(dj.accumulate(optax.sgd(1.0), 2), 2), [9.0, 1, 2, 3]
+    updates, _ = updates_of(tx, GRADS, **{name: weights})
+    np.testing.assert_allclose(updates[-1], -np.average(GRADS, weights=weights), 1e-6)
+
+
+def test_both_weights_are_refused():
+    with pytest.raises(ValueError, match="pass only worker_weight"):
+        updates_of(dj.accumulate(optax.sgd(1), 2), [1.0], weight=[1], worker_weight=[1])
+
+
+@pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_2"])
+def test_the_gradient_is_that_of_all_tokens_of_all_workers(layout):
+    rng = np.random.default_rng(0)
+    tokens = rng.integers(50, size=(8, 3)) * (np.arange(8) > 0)[:, None]
+    grads = np.where(tokens > 0, rng.normal(size=(8, 3)), np.nan).astype(np.float32)
+    tx = dj.accumulate(dj.all_reduce_sgd(1.0), 3)
+    run = LAYOUTS[layout](lambda g, n: updates_of(tx, g, worker_weight=n)[0][-1])
+    expected = np.nansum(grads * tokens) / tokens.sum()
+    np.testing.assert_allclose(run(grads, tokens), -expected, rtol=1e-5)
+    np.testing.assert_array_equal(run(grads, 0 * tokens), 0)
+
+
+PLAIN = optax.sgd(1.0)
+EXACT = dj.error_feedback(dj.compression.identity())
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    "tx",
+    [
+        dj.local_sgd(1.0, period=2),
+        dj.diloco(1.0, period=2, outer=PLAIN),
+        dj.diloco(1.0, period=2, outer=PLAIN, exchange=EXACT),
+        optax.chain(dj.zero_nonfinite_updates(), dj.local_sgd(1.0, period=2)),
+    ],
+    ids=["local_sgd", "diloco", "exchange", "chain"],
+)
+def test_models_count_by_the_weights_of_their_workers(tx):
+    def moved(grad, weight):
+        return updates_of(tx, [grad] * 2, worker_weight=[weight] * 2)[0].sum()
+
+    run = jax.jit(jax.vmap(moved, axis_name="workers"))
+    weights = np.array([1.0, 0.0, 2.0, 97.0], np.float32)
+    expected = -2 * np.average(GRADS, weights=weights)
+    np.testing.assert_allclose(run(GRADS, weights), expected, rtol=1e-5)
+    np.testing.assert_allclose(run(GRADS, 0 * weights), -2 * GRADS.mean(), rtol=1e-5)
+
+
+def test_a_worker_that_is_not_active_has_no_weight():
+    def moved(grad, weight, active):
+        arguments = {"worker_weight": [weight], "active": [active]}
+        return updates_of(dj.local_sgd(1.0, period=1), [grad], **arguments)[0][0]
+
+    weights, active = np.array([1.0, 3, 2, 9], np.float32), np.arange(4) < 3
+    found = jax.vmap(moved, axis_name="workers")(GRADS, weights, active)
+    expected = np.average(GRADS, weights=weights * active)
+    np.testing.assert_allclose(found, -expected, rtol=1e-5)
+
+
+def run_all_workers(algorithm, grads, **arguments):
+    """Returns the models after 24 steps, in which all gradients are constant."""
+    shape = named(algorithm.shape)
+    tx = algorithm.make(0.1)
+
+    def run(grad, arguments):
+        def step(carry, _):
+            update, state = tx.update(
+                jnp.full(10, grad), carry[1], carry[0], **arguments
+            )
+            return (carry[0] + update, state), None
+
+        params = jnp.zeros(10)
+        return jax.lax.scan(step, (params, tx.init(params)), length=24)[0][0]
+
+    by_worker = jax.tree.map(
+        lambda x: x.reshape(*shape.values()), (grads.astype(np.float32), arguments)
+    )
+    return nested_vmap(run, algorithm.shape)(*by_worker)
+
+
+@pytest.mark.parametrize("name", ALGORITHMS)
+def test_no_algorithm_ignores_a_weight_silently(name, warnings):
+    algorithm, grads = ALGORITHMS[name], np.arange(8.0)
+    weights = np.eye(8, dtype=np.float32)[3]
+    try:
+        found = run_all_workers(algorithm, grads, worker_weight=weights)
+    except ValueError as error:
+        found, refusal = None, str(error)
+    if found is None:
+        assert "received worker_weight" in refusal
+    else:
+        # Only one worker counts, so that its gradient is all that matters.
+        expected = run_all_workers(algorithm, np.full(8, 3.0))
+        np.testing.assert_allclose(
+            found.reshape(8, -1)[3], expected.reshape(8, -1)[3], rtol=1e-2
+        )
+    jax.eval_shape(lambda: run_all_workers(algorithm, grads, weight=weights))
+    assert any("does not read weight" in x for x in warnings.messages)
+
+
+def test_a_weight_that_accumulate_reads_gets_no_warning(warnings):
+    tx = optax.chain(
+        dj.zero_nonfinite_updates(), dj.accumulate(dj.all_reduce_sgd(1.0), 2)
+    )
+    step = jax.vmap(lambda g: updates_of(tx, [g], weight=[2.0]), axis_name="workers")
+    jax.eval_shape(step, GRADS)
+    assert not warnings.messages
