@@ -4,6 +4,7 @@ Each peer is a JAX process of its own. It exchanges models with its neighbors al
 its computation, continues without those that are slow or gone, and welcomes them back.
 """
 
+from decentral_jax._core.moved import keep_old_paths
 from decentral_jax._core.wording import suggest_names
 from decentral_jax.peers._peer import Peer, Pending
 from decentral_jax.peers._records import Heard
@@ -23,4 +24,5 @@ __all__ = [
     "simulate",
 ]
 
+keep_old_paths()
 suggest_names(__name__)

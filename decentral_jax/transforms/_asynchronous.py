@@ -31,6 +31,7 @@ from decentral_jax.traces import Trace
 from decentral_jax.transforms._checked import checked
 from decentral_jax.transforms._local_optimizer import check_base, with_gradients
 from decentral_jax.transforms._stacks import on_leaves
+from decentral_jax.transforms._worker_counts import check_worker_count
 
 __all__ = [
     "AsynchronousState",
@@ -108,6 +109,7 @@ def asynchronous(
         master = jax.tree.map(wide_copy, params)
         opt_state = inner.init(master)
         check_base(opt_state, alone=True)
+        check_worker_count(opt_state, trace.num_workers)
         zero, none = jnp.zeros([], jnp.int32), jnp.full([], -1, jnp.int32)
         return AsynchronousState(zero, master, opt_state, plan.rows(master), none)
 

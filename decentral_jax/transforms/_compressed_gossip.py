@@ -27,7 +27,7 @@ from decentral_jax._core.numbers import (
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.gossip import mix_decoded
 from decentral_jax.compression import Codec
-from decentral_jax.compression._base import check_codec
+from decentral_jax.compression._base import check_codec, is_modified
 from decentral_jax.mixing import mix
 from decentral_jax.topology import Topology, check_topology
 from decentral_jax.transforms._checked import checked
@@ -128,7 +128,7 @@ def compressed_gossip(
         update_fn,
         like="public",
         active=True,
-        elementwise=not compressor.whole_model,
+        elementwise=not (compressor.whole_model or is_modified(compressor)),
     )
 
 
@@ -203,7 +203,7 @@ def compressed_tracking(
         like="public",
         needs_params=False,
         active=True,
-        elementwise=not compressor.whole_model,
+        elementwise=not (compressor.whole_model or is_modified(compressor)),
     )
 
 

@@ -31,9 +31,14 @@ from decentral_jax._core.numbers import (
     wide_zeros,
 )
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
-from decentral_jax._exchange.packing import stacked
-from decentral_jax.compression import Compressor, Selection
-from decentral_jax.compression._base import Leaves, check_compressor, each
+from decentral_jax.compression import Compressor
+from decentral_jax.compression._base import (
+    Leaves,
+    check_compressor,
+    each,
+    selection_in,
+    stacked_for,
+)
 from decentral_jax.transforms._stacks import Elementwise, average_compressed
 
 __all__ = ["AveragedState", "DetachedState", "ResidualState", "error_feedback"]
@@ -172,7 +177,10 @@ def error_feedback(
     detached = injected or detach > 0
     # With full feedback, a selection takes a path that touches selected entries only.
     is_full = not isinstance(feedback, jax.Array) and feedback == 1
-    selection = compressor if isinstance(compressor, Selection) and is_full else None
+    keeps_no_model = not detached and period == 1 and evaluate == "shared"
+    selection = (
+        selection_in(compressor, decompresses=keeps_no_model) if is_full else None
+    )
     rule = _Rule(compressor, selection, detach, period, feedback, seed)
 
     def init_fn(params):
@@ -182,7 +190,7 @@ def error_feedback(
         memory = compressor.init(jax.tree.leaves(params))
         zeros, copies = (jax.tree.map(make, params) for make in (wide_zeros, wide_copy))
         # Keep as few copies as possible; see the docstring.
-        if not detached and period == 1 and evaluate == "shared":
+        if keeps_no_model:
             return ResidualState(count, zeros, memory)
         kind = AveragedState if evaluate == "averaged" else DetachedState
         small = injected or detach < SMALL_DETACH
@@ -239,13 +247,13 @@ def _compressed(
 def _stacked(
     rule: _Rule, state: Any, axis: WorkerAxis, *trees: PyTree
 ) -> tuple[list[list[jax.Array]], Callable[[list[jax.Array]], PyTree]]:
-    """Returns the selection's keys and the leaves of trees, as `stacked` stacks them.
+    """Returns the selection's keys and the leaves of trees, stacked if that is allowed.
 
     The second result makes a tree of such a list.
     """
     structure = jax.tree.structure(trees[0])
     lists = [jax.tree.leaves(tree) for tree in trees]
-    stack, unstack = stacked(*lists)
+    stack, unstack = stacked_for(rule.selection, *lists)
     key = axis.step_key(rule.seed, state.count)
     keys = rule.selection.keys(key, structure.num_leaves, axis)
     return [*map(stack, (keys, *lists))], lambda x: structure.unflatten(unstack(x))

@@ -208,10 +208,31 @@ def stepping(tx: optax.GradientTransformation):
     return lambda leaves: tx.update(leaves, tx.init(leaves), leaves)[0]
 
 
-@pytest.mark.parametrize("algorithm", ["ef_sgd"])
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_an_own_codec_may_call_the_host_with_many_small_leaves(algorithm, many):
     found, expected = (
         dj.Workers(N).spmd(stepping(ALGORITHMS[algorithm](codec)))(many)
         for codec in (HostCodec(), C.identity())
     )
     assert_close(found, expected)
+
+
+@pytest.mark.parametrize("algorithm", ["ef_sgd", "def_sgd"])
+def test_an_own_selection_may_call_the_host_with_many_small_leaves(algorithm, many):
+    step = stepping(ALGORITHMS[algorithm](HostSelection()))
+    for found, x in zip(dj.Workers(N).spmd(step)(many), many, strict=True):
+        np.testing.assert_allclose(found[0, 0], -0.1 * x[:, 0].mean(0), atol=1e-6)
+
+
+@pytest.mark.parametrize("name", ["random_block", "top_k"])
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_algorithms_call_each_overridden_method(algorithm, name, many):
+    methods = {"compress", "decompress", "encode", "flatten_for", "keys"}
+    if algorithm not in ("choco_sgd", "beer"):  # gossip averages nothing
+        methods |= {"average", "init"}
+    if name == "random_block" and algorithm == "def_sgd":
+        methods |= {"mask", "replace"}
+    for method in methods:
+        compressor, calls = spied(COMPRESSORS[name], method)
+        trace(stepping(ALGORITHMS[algorithm](compressor)), many)
+        assert calls, method

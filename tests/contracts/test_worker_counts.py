@@ -40,6 +40,9 @@ RUNS = {
     "ringleader in a chain": lambda n: run_engine(
         optax.chain(optax.clip(1.0), dj.ringleader(SGD, n))
     ),
+    "ringleader in a replay": lambda n: step_on_workers(
+        dj.asynchronous(dj.ringleader(SGD, n), dj.traces.round_robin(N, 8))
+    ),
     "round_robin": lambda n: step_on_workers(
         dj.asynchronous(SGD, dj.traces.round_robin(n, 8))
     ),
