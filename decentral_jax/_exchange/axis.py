@@ -61,7 +61,8 @@ class WorkerAxis(BoundAxis):
         """Returns the sum over devices of an array that the workers of each share."""
         if not self.mesh:
             return x
-        return lax.pcast(lax.psum(x, self.mesh), self.mesh, to="varying")
+        total = devices.summed(lambda x: lax.psum(x, self.mesh), x)
+        return lax.pcast(total, self.mesh, to="varying")
 
     def mean(self, tree: Tree) -> Tree:
         """Returns the mean over all workers, equal on all of them.
@@ -201,8 +202,10 @@ class WorkerAxis(BoundAxis):
             return self.varying(fn(y))
         # Reduce-scatter, apply `fn` to this device's part, and gather all parts.
         flat = jnp.pad(y.reshape(-1), (0, -y.size % self.num_devices))
-        part = fn(lax.psum_scatter(flat, self.mesh, tiled=True))
-        return self._joined(part, y.shape)
+        part = devices.summed(
+            lambda x: lax.psum_scatter(x, self.mesh, tiled=True), flat
+        )
+        return self._joined(fn(part), y.shape)
 
     # All workers' arrays
 

@@ -37,6 +37,19 @@ def joined_below() -> float:
     return TPU_ALONE_FROM if on_tpu() else math.inf
 
 
+def summed(collective: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
+    """Applies a collective that adds the arrays of devices, such as `lax.psum`.
+
+    On CPU, XLA adds bfloat16 in float32. If workers have inner axes, the pass that
+    widens the sum aborts the process, so it is widened here, with the same result.
+    """
+    mesh = jax.sharding.get_abstract_mesh()
+    has_inner_axes = set(mesh.axis_names) != set(mesh.manual_axes)
+    if x.dtype == jnp.bfloat16 and has_inner_axes and _kind() == "cpu":
+        return collective(x.astype(jnp.float32)).astype(x.dtype)
+    return collective(x)
+
+
 def gather(mesh: tuple[str, ...], x: jax.Array) -> jax.Array:
     """Joins the arrays of all devices along their first axis."""
 
