@@ -39,7 +39,8 @@ class Bidirectional:
         """Averages each part on one worker; see `Compressor.average`."""
         n, me = exchange.size, exchange.index
         arrays, split = joined(leaves, n * MIN_PART_BYTES)
-        flags, with_zeros = (), lambda leaves, flags: leaves
+        flags: PyTree = ()
+        with_zeros = None
         if len(arrays) < len(leaves):
             check_may_join("dj.compression.bidirectional")
             flags, with_zeros = _nonzero_flags(leaves, n * MIN_PART_BYTES)
@@ -91,14 +92,14 @@ class Bidirectional:
         def leaves_of(rows):
             pairs = zip(rows, arrays, strict=True)
             whole = [y.reshape(-1)[: x.size].reshape(x.shape) for y, x in pairs]
-            return with_zeros(split(whole), flags)
+            return with_zeros(split(whole), flags) if with_zeros else split(whole)
 
         return leaves_of(own), leaves_of(means), memory
 
 
 def _nonzero_flags(
     leaves: Leaves, joined_below: int
-) -> tuple[jax.Array, Callable[[Leaves, jax.Array], Leaves]]:
+) -> tuple[jax.Array, Callable[[Leaves, PyTree], Leaves]]:
     """Returns one bit per small leaf, packed, which is set unless the leaf is all 0.
 
     Joined leaves share a scale, so that a frozen one would move with the others. The
@@ -115,7 +116,7 @@ def _nonzero_flags(
     ]
     (vector,), split = joined([x.astype(jnp.uint8) for x in flags], math.inf)
 
-    def with_zeros(arrays: Leaves, gathered: jax.Array) -> Leaves:
+    def with_zeros(arrays: Leaves, gathered: PyTree) -> Leaves:
         bits = jax.vmap(lambda planes: unpack(planes, vector.shape))(gathered)
         pairs = zip(
             split([bits.any(0)]), stack([arrays[i] for i in small]), strict=True

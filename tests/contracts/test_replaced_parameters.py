@@ -1,5 +1,6 @@
 """Programs replace parameters: before the first step, and in the middle of a run."""
 
+import functools
 import importlib
 from pathlib import Path
 
@@ -187,3 +188,9 @@ def test_the_averaged_model_includes_a_partial_period(build):
     np.testing.assert_array_equal(averaged.path, shared.path)
     np.testing.assert_allclose(shared.last[0], WEIGHTS - 10, atol=1e-4)
     np.testing.assert_allclose(averaged.last[0], WEIGHTS - 12, atol=1e-4)
+
+
+def test_diloco_undoes_a_change_around_an_exchange():
+    assert outcome(runner(dj.diloco(0.1, period=MIDDLE + 1, delay=2))) == "undone"
+    run, everyone = runner(dj.diloco(0.1, period=MIDDLE)), np.ones((8, STEPS), bool)
+    assert outcome(functools.partial(run, active=everyone)) == "undone"
