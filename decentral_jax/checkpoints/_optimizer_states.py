@@ -52,7 +52,9 @@ def single_states(opt_state: PyTree, params: PyTree) -> list[SingleState]:
         for name in told(node, "schedules"):
             owner.scheduled += jax.tree.leaves(getattr(node, name))
         for key, child in _children(node):
-            visit(child, jax.tree_util.keystr(key, simple=True), owner)
+            # The names of parameters say nothing about optimizers.
+            name = "" if kind in of_params else jax.tree_util.keystr(key, simple=True)
+            visit(child, name, owner)
 
     visit(opt_state, "", None)
     return [state for state in states if state.leaves]

@@ -15,7 +15,7 @@ import decentral_jax as dj
 from decentral_jax.checkpoints import Checkpoints
 from tests.support.layouts import named
 from tests.support.optax_optimizers import OPTIMIZERS, initial_params, take_step
-from tests.support.registry import ALGORITHMS
+from tests.support.registry import ALGORITHMS, SIMILAR, SPEEDS
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -52,8 +52,10 @@ def halved(algorithm):
     for name, value in arguments.items():
         if name == "topology" and value is not None:
             arguments[name] = dj.topology.complete(4).lazy(0.75)
-        elif name == "trace":
+        elif value is SPEEDS or value is SIMILAR:
             arguments[name] = dj.traces.round_robin(4, 5000)
+        elif name == "trace":  # With artificial delays, the state keeps old iterates.
+            arguments[name] = dj.traces.uniform_delay(3, 5000, num_workers=4)
         elif name == "number" and value == 8:
             arguments[name] = 4
         elif name in ("rates", "shares") and np.ndim(value) == 2:
@@ -178,7 +180,8 @@ def test_every_algorithm_resumes(tmp_path, name):
     algorithm = ALGORITHMS[name]
     optimizer = algorithm.optimizer(lambda step: 0.02 / (1 + step / 300))
     tx, workers, state = resume_algorithm(tmp_path, algorithm, optimizer)
-    for x in jax.tree.leaves(model_of(workers, train(tx, workers, state, 3000))):
+    state = train(tx, workers, state, 3000 * algorithm.calls)
+    for x in jax.tree.leaves(model_of(workers, state)):
         assert np.isfinite(x).all()
         if algorithm.finds_optimum:
             np.testing.assert_allclose(x, 1, atol=0.02)
@@ -282,7 +285,12 @@ class LayerState(NamedTuple):
     kernel: jax.Array
 
 
-@pytest.mark.parametrize("kind", [Layer, LayerState])
+def recurrent(initial_state):
+    """Returns parameters with a key like that of a wrapped optimizer's state."""
+    return {"initial_state": initial_state}
+
+
+@pytest.mark.parametrize("kind", [Layer, LayerState, recurrent])
 def test_a_count_starts_anew_with_its_moments(tmp_path, kind, caplog):
     """Moments have the classes of the parameters, which are no states of their own."""
     tx, before, after = optax.adam(0.1), on_one_device(4), on_one_device(2)
