@@ -286,7 +286,7 @@ class Checkpoints:
         leaves, structure = jax.tree.flatten(like)
         places = list(map(workers.sharding_of, leaves))
         path = self._folder.path / name
-        lost, _ = check_paths(step, notes["state"], own)
+        lost, _ = check_paths(step, notes["state"], own, reset)
         try:
             if reset:
                 trained = find_trained(like, init, parts, workers)

@@ -120,9 +120,9 @@ def match(
     may have gained or lost fields, but not both. Modules and static fields may differ
     in any way, and so may the shapes of the leaves with the numbers `renewed`.
     """
-    lost, gained = check_paths(step, saved, own)
+    lost, gained = check_paths(step, saved, own, resized=bool(renewed))
     saved = _of_0_1(saved, own)
-    theirs, ours = _by_path(saved), _by_path(own)
+    theirs, ours = _by_path(_compared(saved, bool(renewed))), _by_path(own)
     # Leaves come first: a shape says more than the static fields of an nnx layer.
     leaves = [path for path, entry in ours.items() if len(entry) == 2]
     may_differ = {path for number, path in enumerate(leaves) if number in renewed}
@@ -154,14 +154,14 @@ def match(
         )
         logger.warning(message, step, "; ".join(changes))
     numbers = {path: i for i, path in enumerate(x[0] for x in saved if len(x) == 3)}
-    return [numbers.get(path) for path in leaves]
+    return [numbers[path] if path in theirs else None for path in leaves]
 
 
 def check_paths(
-    step: int, saved: Description, own: Description
+    step: int, saved: Description, own: Description, resized: bool
 ) -> tuple[list[str], list[str]]:
     """Returns the fields that a state has lost and gained; refuses other changes."""
-    saved = _of_0_1(saved, own)
+    saved, own = _compared(_of_0_1(saved, own), resized), _compared(own, resized)
     theirs, ours = _by_path(saved), _by_path(own)
     lost, gained = _only(saved, ours), _only(own, theirs)
     refused = [
@@ -179,6 +179,17 @@ def check_paths(
             f"{_some(list(gained))} would stay as initialized",
         )
     return list(lost), list(gained)
+
+
+def _compared(description: Description, resized: bool) -> Description:
+    """Returns the entries that must agree between a checkpoint and a program.
+
+    It depends on the number of workers whether the master of `asynchronous` keeps old
+    iterates at all. Other workers do not need them.
+    """
+    masters = [path for path, kind, *_ in description if kind == "AsynchronousState"]
+    ignored = tuple(f"{path}.recent" for path in masters if resized)
+    return [entry for entry in description if not entry[0].startswith(ignored)]
 
 
 def _different(step: int, difference: str) -> ValueError:

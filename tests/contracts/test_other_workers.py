@@ -15,7 +15,7 @@ import decentral_jax as dj
 from decentral_jax.checkpoints import Checkpoints
 from tests.support.layouts import named
 from tests.support.optax_optimizers import OPTIMIZERS, initial_params, take_step
-from tests.support.registry import ALGORITHMS, SIMILAR, SPEEDS
+from tests.support.registry import ALGORITHMS
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -52,10 +52,8 @@ def halved(algorithm):
     for name, value in arguments.items():
         if name == "topology" and value is not None:
             arguments[name] = dj.topology.complete(4).lazy(0.75)
-        elif value is SPEEDS or value is SIMILAR:
+        elif name == "trace":
             arguments[name] = dj.traces.round_robin(4, 5000)
-        elif name == "trace":  # With artificial delays, the state keeps old iterates.
-            arguments[name] = dj.traces.uniform_delay(3, 5000, num_workers=4)
         elif name == "number" and value == 8:
             arguments[name] = 4
         elif name in ("rates", "shares") and np.ndim(value) == 2:
@@ -310,6 +308,19 @@ def test_rounds_start_anew_together(tmp_path):
     like = start(tx, after, 1)[:2]
     params, opt_state = resumed(tmp_path, before, saved, after, like, init=tx.init)
     jax.tree.map(np.testing.assert_array_equal, opt_state, after.spmd(tx.init)(params))
+
+
+@pytest.mark.parametrize("numbers", [(4, 16), (16, 4)])
+def test_a_master_keeps_old_iterates_only_for_few_workers(tmp_path, numbers):
+    runs = []
+    for workers in map(on_one_device, numbers):
+        trace = dj.traces.uniform_delay(9, 100, num_workers=workers.num_workers)
+        tx = dj.apam(0.1, trace)
+        runs += workers, train(tx, workers, start(tx, workers, 1), BEFORE)[:2]
+    assert (runs[1][1].recent == ()) != (runs[3][1].recent == ())
+    state = resumed(tmp_path, *runs, init=tx.init)
+    models = model_of(runs[2], state), model_of(*runs[:2])
+    jax.tree.map(np.testing.assert_array_equal, *models)
 
 
 def test_an_injected_rate_for_the_new_workers_is_reported(tmp_path, caplog):
