@@ -79,7 +79,7 @@ ERRORS = {
         lambda: plan(compute=0.0, num_steps=8),
     ),
     "time as text": (
-        lambda: plan(compute="0.2"),  # pyright: ignore[reportArgumentType]
+        lambda: plan(compute="0.2"),
         "pass a float",
         lambda: plan(compute=0.2, algorithms=OWN),
     ),
