@@ -15,7 +15,8 @@ before. No save writes into an existing folder. Each folder holds
 
 from decentral_jax._core.wording import suggest_names
 from decentral_jax.checkpoints._checkpoints import Checkpoints, Restored
+from decentral_jax.checkpoints._migration import migrate
 
-__all__ = ["Checkpoints", "Restored"]
+__all__ = ["Checkpoints", "Restored", "migrate"]
 
 suggest_names(__name__)

@@ -1,0 +1,65 @@
+"""States that a program saved by itself, with Flax or Orbax, under another release.
+
+Both libraries demand the very fields that they have saved, but states have gained some.
+"""
+
+from typing import Any
+
+import jax
+import numpy as np
+
+from decentral_jax._core.numbers import PyTree
+
+# Fields with arrays that states have gained. What `init` gives them suits an old state.
+NEW_FIELDS = (jax.tree_util.GetAttrKey("excess"),)
+
+
+def migrate(saved: PyTree, like: PyTree) -> PyTree:
+    """Returns a state that Flax or Orbax saved directly, in today's classes.
+
+    Use it if their own functions refuse a file of an earlier release, because a state
+    has more fields today. `Checkpoints.restore` does not need it.
+
+    Args:
+      saved: The contents of the file, read without a target:
+        `flax.serialization.msgpack_restore(data)`, or
+        `orbax.checkpoint.StandardCheckpointer().restore(path)`.
+      like: The state that a new run starts from, such as a `TrainState`.
+
+    Raises:
+      ValueError: If a saved array has no place in `like`, an array of `like` was not
+        saved, or their shapes differ.
+
+    Example:
+      >>> import decentral_jax as dj, jax.numpy as jnp
+      >>> tx = dj.gossip(dj.topology.ring(4))
+      >>> dj.checkpoints.migrate({"count": 7}, tx.init(jnp.zeros(2))).count
+      7
+    """
+    arrays = {_name(path): x for path, x in jax.tree.leaves_with_path(saved)}
+    problems = []
+
+    def take(path: Any, initial: Any) -> Any:
+        name = _name(path)
+        if name not in arrays:
+            if not (path and path[-1] in NEW_FIELDS):
+                problems.append(f"{name} was not saved")
+            return initial
+        if np.shape(arrays[name]) != np.shape(initial):
+            shapes = f"{np.shape(arrays[name])}, not {np.shape(initial)}"
+            problems.append(f"{name} was saved with the shape {shapes}")
+        return arrays.pop(name)
+
+    state = jax.tree.map_with_path(take, like)
+    problems += [f"{name} has no place" for name in arrays]
+    if problems:
+        raise ValueError(
+            f"like must have the saved arrays, but {'; '.join(problems[:3])}: create "
+            "it with the model, the optimizer, and the workers of the saved run."
+        )
+    return state
+
+
+def _name(path: Any) -> str:
+    """Returns a path in a form that is the same for fields, keys, and positions."""
+    return jax.tree_util.keystr(path, simple=True, separator="/")
