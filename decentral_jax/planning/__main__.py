@@ -28,7 +28,7 @@ from decentral_jax._core.version import __version__
 from decentral_jax._core.wording import counted
 from decentral_jax.mixing import average
 from decentral_jax.planning import measure, plan
-from decentral_jax.planning._reach import Machine, Meeting, own_number
+from decentral_jax.planning._reach import PROBLEMS, Machine, Meeting, own_number
 from decentral_jax.processes import initialize
 from decentral_jax.processes._environment import (
     COORDINATOR,
@@ -63,6 +63,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0
     machines = [Machine(name) for name in names]
     number = own_number(machines) if options.number is None else options.number
+    if number not in range(len(names)):
+        _say(f"--number must be from 0 to {len(names) - 1}, got {number}")
+        return 1
+    if number == 0 and not machines[0].ip:
+        # The first machine must know its own address, which is that of the coordinator.
+        _say(f"{machines[0].name} {PROBLEMS['unknown']}")
+        return 1
     versions = {"jax": jax.__version__, "decentral_jax": __version__}
     with Meeting(machines, number, versions) as meeting:
         _say(f"looking for {counted(len(names) - 1, 'other machine')}")
@@ -141,7 +148,8 @@ def _advise(options: argparse.Namespace, names: Sequence[str]) -> None:
     _say(_described(network, names))
     if params is None or seconds is None:
         _say(
-            "for the time of each algorithm, pass --step, or --parameters and --compute"
+            "for the time of each algorithm, pass --step, or --parameters and "
+            "--compute, on all machines"
         )
         return
     found = plan(

@@ -64,15 +64,17 @@ class Machine:
 
 # What is wrong with a machine, and the remedy.
 PROBLEMS = {
-    "unknown": "has no address here: pass its IP address, or add it to /etc/hosts",
+    "unknown": "has no address here: pass its IP address on all machines, or add it to "
+    "/etc/hosts",
     "loopback": "resolves to {ip} here, which means this machine itself: pass its IP "
-    "address, or correct /etc/hosts",
+    "address on all machines, or correct /etc/hosts",
     "silent": "does not answer at {ip}: start this command there, too, and check its "
     "address, and firewalls that drop packets",
     "refused": "is there, but nobody listens at {ip}, port {port}: start this command "
     "there, too, or open the port if a firewall rejects it",
     "interface": "reaches this machine from {source}, but does not answer at {ip}: "
-    "pass {source}, the address of the interface between the machines",
+    "on all machines, pass {source} in its place, the address of the interface between "
+    "them",
     "closed": "runs this command, but its TCP port {port} is closed: open it for the "
     "other machines",
     "mute": "accepts connections at {ip}, port {port}, but says nothing: the command "
@@ -101,8 +103,8 @@ def own_number(machines: Sequence[Machine]) -> int:
     given = ", ".join(f"{each.name} ({each.ip or 'unknown'})" for each in machines)
     raise ValueError(
         f"one of the machines must be this one, {socket.gethostname()}, got {given}: "
-        "pass the address under which the others reach it, or its place in the list "
-        "with --number, from 0."
+        "pass the address under which the others reach it, on all machines, or its "
+        "place in the list with --number, from 0."
     )
 
 

@@ -13,6 +13,7 @@ import sys
 
 import pytest
 
+from decentral_jax.planning import __main__ as planning_command
 from decentral_jax.planning import _reach
 
 HOST, OTHER_INTERFACE, ITSELF = "127.0.0.1", "127.0.0.2", "127.0.1.1"
@@ -92,13 +93,13 @@ OPEN = {"firewall": ""}
 PROBLEMS = {
     "unknown": (
         {"address_of_b": None},
-        "pass its IP address",
+        "pass its IP address on all machines",
         BY_ADDRESS,
         CORRECT_HOSTS,
     ),
     "loopback": (
         {"address_of_b": ITSELF},
-        "means this machine itself: pass its IP address",
+        "means this machine itself: pass its IP address on all machines",
         BY_ADDRESS,
         CORRECT_HOSTS,
     ),
@@ -108,7 +109,11 @@ PROBLEMS = {
         START | OPEN,
     ),
     "refused": ({"b_runs": False}, "start this command there, too, or open", START),
-    "interface": ({"address_of_b": OTHER_INTERFACE}, f"pass {HOST}", BY_ADDRESS),
+    "interface": (
+        {"address_of_b": OTHER_INTERFACE},
+        f"on all machines, pass {HOST}",
+        BY_ADDRESS,
+    ),
     "closed": ({"firewall": "reject"}, "is closed: open it", OPEN),
     "mute": (
         {"b_runs": False, "port_is_taken": True},
@@ -163,6 +168,26 @@ def test_the_remedies_for_wrong_lists_work(ports, monkeypatch):
     assert _reach.own_number([_reach.Machine("b"), _reach.Machine(HOST)]) == 1
 
 
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("arguments", "remedy"),
+    [
+        ("a b --number 2", "from 0 to 1, got 2"),
+        ("unknown b --number 0", "unknown has no address here: pass its IP address"),
+    ],
+)
+def test_a_number_that_cannot_work_is_refused(
+    arguments, remedy, ports, monkeypatch, capsys
+):
+    site = Site(ports)
+    monkeypatch.setattr(socket, "getaddrinfo", site.resolve)
+    monkeypatch.setattr(socket, "create_connection", site.connect)
+    a, b, *options = arguments.split()
+    machines = f"{a}:{ports[0]}", f"{b}:{ports[1]}"
+    assert planning_command.main([*machines, *options, "--wait", "0.1"]) == 1
+    assert remedy in capsys.readouterr().out
+
+
 def on_both(folder, commands, variables=({}, {})):
     """Runs Python on two machines, and returns what each has printed."""
 
@@ -203,7 +228,7 @@ def test_the_hints_of_the_command_work(ports, tmp_path):
         return on_both(tmp_path, commands)
 
     outputs = command("")
-    assert "pass --step, or --parameters and --compute" in outputs[0]
+    assert "pass --step, or --parameters and --compute, on all machines" in outputs[0]
     timed, _ = command("--step train:step")
     assert "<- recommended" in timed
     assert "--different-data to the command" in timed
