@@ -138,6 +138,8 @@ def _left_out(opt_state: optax.OptState, params: PyTree) -> list[bool]:
 
 def _is_state(node: object) -> bool:
     """Returns whether a node is the state of an optimizer."""
+    if isinstance(node, optax.LookaheadParams):
+        return False
     modules = ("optax.", "decentral_jax.")
     return hasattr(node, "_fields") and type(node).__module__.startswith(modules)
 

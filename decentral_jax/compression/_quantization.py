@@ -26,7 +26,7 @@ class Sign(Codec):
     def compress(self, key: jax.Array, x: jax.Array) -> tuple[jax.Array, jax.Array]:
         """Returns the signs, eight per byte, and the scale."""
         total = jnp.sum(_folded(operator.add, x))
-        scale = (total / max(x.size, 1)).astype(x.dtype)
+        scale = (total / float(max(x.size, 1))).astype(x.dtype)
         # A single plane, as by `pack`, but without its words of 32 bits.
         parts = enumerate(eighths(x, padding=-1))
         signs = [(part >= 0).astype(jnp.uint8) << k for k, part in parts]

@@ -291,3 +291,11 @@ def test_other_trees_than_the_optimizers_are_refused(given):
             workers.spmd(lambda m, o: dj.eval_params(o["opt_state"], m))(
                 model, optimizer
             )
+
+
+def test_parameters_of_lookahead_are_no_state():
+    tx = optax.lookahead(optax.sgd(0.1), sync_period=2, slow_step_size=0.5)
+    params = optax.LookaheadParams.init_synced(jnp.arange(2.0))
+    workers = dj.Workers(2)
+    one = workers.model(workers.spmd(tx.init)(params), params)
+    assert (one.fast, one.slow) == (0.5, 0.5)

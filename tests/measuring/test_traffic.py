@@ -398,3 +398,11 @@ def test_extra_arguments_reach_the_update(standard_promotion):
     )
     value = jax.ShapeDtypeStruct((), jnp.float32)
     assert found(tx, value=value) == (1, [1])
+
+
+def test_signs_of_a_leaf_with_more_entries_than_int32_counts():
+    params = jax.ShapeDtypeStruct((32, 4096, 22016), "float32")
+    signs = dj.compression.sign()
+    tx = dj.choco_sgd(0.1, dj.topology.ring(4), signs, consensus_rate=0.2)
+    costs = dj.communication_costs(tx, params, axis_sizes={"workers": 4})
+    assert costs.bytes_per_step == 2 * (params.size // 8 + 4)
