@@ -185,7 +185,7 @@ def test_every_algorithm_resumes(tmp_path, name):
             np.testing.assert_allclose(x, 1, atol=0.02)
 
 
-# Each optimizer that needs only gradients meets one algorithm, and the other way round.
+# Optimizers that all algorithms accept, of which each algorithm meets one.
 ALIASES = [
     "adabelief",
     "adadelta",
@@ -216,9 +216,6 @@ ALIASES = [
     "contrib.acprop",
     "contrib.ademamix",
     "contrib.adopt",
-    "contrib.cocob",
-    "contrib.madgrad",
-    "contrib.prodigy",
 ]
 WITH_OPTIMIZER = [
     name

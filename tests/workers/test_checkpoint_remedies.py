@@ -21,14 +21,18 @@ from flax import nnx
 
 import decentral_jax as dj
 from decentral_jax import launch
-from decentral_jax.checkpoints import Checkpoints, _files
+from decentral_jax.checkpoints import Checkpoints, _files, migrate
 from decentral_jax.checkpoints._files import DIGESTS, NOTES
 
 ROOT = Path(__file__).parents[2]
 ONES = np.ones((2, 3), np.float32)
 TWO, FOUR = (dj.Workers(number, jax.devices()[:1]) for number in (2, 4))
 # Its evaluated model is in its state, so that it matters which parameters it trains.
-TX = dj.def_sgd(0.1, dj.compression.random_block(2))
+DEF = dj.def_sgd(0.1, dj.compression.random_block(2))
+# Before its first step, it would evaluate the parameters themselves.
+TX = optax.GradientTransformation(
+    lambda params: optax.tree.set(DEF.init(params), count=jnp.int32(1)), DEF.update
+)
 
 
 def error_with(remedy):
@@ -228,6 +232,14 @@ def test_a_different_state(tmp_path, make):
         assert checkpoints.restore(old).step == 1
         checkpoints.save(1, new)
     assert restore(tmp_path, TWO, new).step == 1
+
+
+def test_a_state_to_migrate_differs():
+    tx = optax.trace(0.9)
+    with error_with("create it with the model, the optimizer, and the workers of the"):
+        migrate({"trace": ONES}, FOUR.replicate(tx.init(ONES[0])))
+    state = migrate({"trace": ONES}, TWO.replicate(tx.init(ONES[0])))
+    np.testing.assert_array_equal(state.trace, ONES)
 
 
 def test_an_injected_rate(tmp_path, caplog):
