@@ -206,7 +206,7 @@ ALIASES = [
     "optimistic_gradient_descent",
     "radam",
     "rmsprop",
-    "rprop",
+    "signum",
     "sign_sgd",
     "sm3",
     "yogi",
