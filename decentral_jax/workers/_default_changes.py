@@ -54,7 +54,8 @@ def staying_by_default(changes: Changes, results: Any, function: str) -> list[in
         logger.warning(
             "%s has changed in place, at its %s, but only in the copy that %s gets, so "
             "that the change is lost: pass in_place=True to spmd to keep it, as "
-            "nnx.jit does, or in_place=False if this is meant, as in an evaluation",
+            "nnx.jit does, or in_place=False if this is meant, as in an evaluation. To "
+            "pass through nnx.jit or nnx.remat counts as a change, too",
             name,
             " and ".join(sorted(types)),
             function,
