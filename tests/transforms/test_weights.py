@@ -145,7 +145,7 @@ def test_a_worker_that_is_not_active_has_no_weight():
         arguments = {"worker_weight": [weight], "active": [active]}
         return updates_of(dj.local_sgd(1.0, period=1), [grad], **arguments)[0][0]
 
-    weights, active = np.array([1.0, 3, 2, 9], np.float32), np.arange(4) < 3
+    weights, active = np.array([1.0, 7, 2, 9], np.float32), np.arange(4) < 3
     found = jax.vmap(moved, axis_name="workers")(GRADS, weights, active)
     expected = np.average(GRADS, weights=weights * active)
     np.testing.assert_allclose(found, -expected, rtol=1e-5)
