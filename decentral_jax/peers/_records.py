@@ -9,7 +9,8 @@ import logging
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple, TextIO
+from types import MappingProxyType
+from typing import Any, NamedTuple, Self, TextIO
 
 from decentral_jax._core import bounded_json
 from decentral_jax._core.bounded_json import GIB, MIB, LimitError
@@ -23,7 +24,16 @@ MAX_FILE_BYTES = 4 * GIB
 MAX_LINE_BYTES = 16 * MIB
 
 
-class Heard(NamedTuple):
+class _Fields(NamedTuple):
+    step: int
+    steps: dict[int, int]
+    seconds: float
+    joined: bool = False
+    caught_up: bool = False
+    processes: Mapping[int, int] = MappingProxyType({})
+
+
+class Heard(_Fields):
     """What a peer used in one of its steps.
 
     Attributes:
@@ -39,13 +49,20 @@ class Heard(NamedTuple):
         has returned, possibly to an earlier step, has a different one.
     """
 
-    step: int
-    steps: dict[int, int]
-    seconds: float
-    joined: bool = False
-    caught_up: bool = False
-    # A plain dictionary, which nobody changes, because pickle and JSON refuse a proxy.
-    processes: Mapping[int, int] = {}
+    __slots__ = ()
+
+    def __new__(
+        cls,
+        step: int,
+        steps: dict[int, int],
+        seconds: float,
+        joined: bool = False,
+        caught_up: bool = False,
+        processes: Mapping[int, int] = MappingProxyType({}),
+    ) -> Self:
+        # Pickle and JSON refuse the read-only default, so each entry has a dictionary.
+        fields = step, steps, seconds, joined, caught_up, dict(processes)
+        return super().__new__(cls, *fields)
 
 
 class Record:
