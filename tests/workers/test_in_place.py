@@ -12,6 +12,7 @@ import pytest
 from flax import errors, nnx
 
 import decentral_jax as dj
+from decentral_jax.workers import _arguments
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -23,6 +24,12 @@ LAYOUTS = {
     "one each": lambda: dj.Workers(N),
     "inner": lambda: dj.Workers(N, inner={"fsdp": 2}),
 }
+
+
+@pytest.fixture(autouse=True)
+def no_earlier_calls():
+    """The tenth call of `spmd` with one function gets a warning of its own."""
+    _arguments._calls.clear()
 
 
 @pytest.fixture
