@@ -74,7 +74,7 @@ def averaged(
     """Returns the mean, but a leaf that is equal on all workers keeps its bits.
 
     Integers and PRNG keys have no mean, and stay as they are. `may_be_frozen` has one
-    entry per leaf, and only saves bytes; see `mean_of_different`.
+    entry per leaf, and saves bytes; see `mean_of_different`.
     """
     leaves, structure = jax.tree.flatten(tree)
     has_mean = [jnp.issubdtype(jnp.result_type(x), jnp.inexact) for x in leaves]

@@ -31,10 +31,21 @@ def mean_of_different(
 
     A large leaf is sent only if it differs between workers. Small leaves share two
     messages, one for those that `may_be_frozen` and one for the others; a message is
-    sent if any of its leaves differs. `may_be_frozen` never changes the result.
+    sent if any of its leaves differs.
+
+    If a worker has several devices, they would have to add up their checksums. Only the
+    leaves that `may_be_frozen` are then compared, and the others get the plain mean.
     """
     if not leaves:
         return []
+    mesh = jax.sharding.get_abstract_mesh()
+    is_split = any(n > 1 for k, n in mesh.shape.items() if k not in mesh.manual_axes)
+    if is_split and not all(may_be_frozen):
+        pairs = list(zip(leaves, may_be_frozen, strict=True))
+        frozen = [x for x, is_frozen in pairs if is_frozen]
+        kept = iter(mean_of_different(frozen, axis, [True] * len(frozen)))
+        means = iter(axis.mean([x for x, is_frozen in pairs if not is_frozen]))
+        return [next(kept if is_frozen else means) for is_frozen in may_be_frozen]
     groups: dict[tuple[str, int], list[int]] = {}
     for i, (x, is_apart) in enumerate(zip(leaves, may_be_frozen, strict=True)):
         key = ("large", i) if x.nbytes >= BUCKET_BYTES else ("small", is_apart)

@@ -139,3 +139,17 @@ def test_the_derivative_is_that_of_a_mean_where_workers_agree(layout):
     evaluate = LAYOUTS[layout](lambda x: dj.eval_params(NO_STATE, x))
     gradient = jax.grad(lambda x: jnp.asarray(evaluate(x)).reshape(-1)[:1].sum())
     np.testing.assert_array_equal(gradient(jnp.ones(8)), [1 / 8] * 8)
+
+
+def test_workers_of_several_devices_keep_frozen_leaves_and_average_the_others():
+    workers = dj.Workers(3, jax.devices()[:6], inner={"fsdp": 2})
+    frozen = np.random.default_rng(0).normal(size=64).astype(np.float32)
+    own = np.arange(3, dtype=np.float32)[:, None] * np.ones(4, np.float32)
+    params = {"body": own, "frozen": np.stack([frozen] * 3), "head": own + 1}
+    parts = {"body": dj.local_sgd(0.1, period=2), "head": optax.sgd(0.1)}
+    parts["frozen"] = optax.set_to_zero()
+    tx = optax.partition(parts, {name: name for name in parts})
+    params = workers.shard(params, specs=jax.P("fsdp"))
+    one = workers.model(workers.spmd(tx.init)(params), params)
+    np.testing.assert_array_equal(one["frozen"], frozen)
+    np.testing.assert_allclose([one["body"], one["head"]], [[1] * 4, [2] * 4])
