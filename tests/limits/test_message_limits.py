@@ -187,8 +187,10 @@ def test_the_table_of_peers_ignores_what_is_not_a_state(caplog):
         )
         try:
             assert observer.states(0) == {}
+            # Only the first question surely arrives: the observer queues at most one.
+            asker, _ = server.recv_multipart()
             for answer in *strange, json.dumps(state).encode():
-                server.send_multipart([server.recv_multipart()[0], answer])
+                server.send_multipart([asker, answer])
                 assert observer.states(10) == ({} if answer in strange else {0: state})
         finally:
             observer._context.destroy()
