@@ -11,17 +11,20 @@ from decentral_jax.algorithms import (
     _compressed,
     _decentralized,
     _local_updates,
+    _send_less,
 )
 from decentral_jax.algorithms._asynchronous import *
 from decentral_jax.algorithms._compressed import *
 from decentral_jax.algorithms._decentralized import *
 from decentral_jax.algorithms._local_updates import *
+from decentral_jax.algorithms._send_less import *
 
 __all__: list[str] = []
 __all__ += _asynchronous.__all__
 __all__ += _compressed.__all__
 __all__ += _decentralized.__all__
 __all__ += _local_updates.__all__
+__all__ += _send_less.__all__
 
 suggest_names(__name__)
 explain_arguments(__name__, __all__)

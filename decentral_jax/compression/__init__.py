@@ -8,6 +8,7 @@ from decentral_jax._core.wording import suggest_names
 from decentral_jax.compression._arc_top_k import ArcTopK, arc_top_k
 from decentral_jax.compression._base import Codec, Compressor, Exchange, Selection
 from decentral_jax.compression._bidirectional import Bidirectional, bidirectional
+from decentral_jax.compression._blocks import BlockQuantize, block_quantize
 from decentral_jax.compression._chunks import ChunkedTopK, chunked_top_k
 from decentral_jax.compression._cosine import CosineTopK, cosine_top_k
 from decentral_jax.compression._identity import Identity, Nothing, identity, nothing
@@ -32,6 +33,7 @@ from decentral_jax.compression._top_one import TopOne, top_one
 __all__ = [
     "ArcTopK",
     "Bidirectional",
+    "BlockQuantize",
     "Cast",
     "ChunkedTopK",
     "Codec",
@@ -50,6 +52,7 @@ __all__ = [
     "TopOne",
     "arc_top_k",
     "bidirectional",
+    "block_quantize",
     "cast",
     "chunked_top_k",
     "cosine_top_k",

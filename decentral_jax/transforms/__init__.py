@@ -7,11 +7,14 @@ state classes are public, too.
 from decentral_jax._core.wording import explain_arguments, suggest_names
 from decentral_jax.transforms import (
     _accumulation,
+    _adaptive_momentum,
+    _agreement,
     _amsgrad,
     _asynchronous,
     _averaging,
     _compressed_gossip,
     _delayed_nesterov,
+    _drift_correction,
     _error_feedback,
     _error_reset,
     _exact_phases,
@@ -36,11 +39,14 @@ from decentral_jax.transforms import (
     _tracking,
 )
 from decentral_jax.transforms._accumulation import *
+from decentral_jax.transforms._adaptive_momentum import *
+from decentral_jax.transforms._agreement import *
 from decentral_jax.transforms._amsgrad import *
 from decentral_jax.transforms._asynchronous import *
 from decentral_jax.transforms._averaging import *
 from decentral_jax.transforms._compressed_gossip import *
 from decentral_jax.transforms._delayed_nesterov import *
+from decentral_jax.transforms._drift_correction import *
 from decentral_jax.transforms._error_feedback import *
 from decentral_jax.transforms._error_reset import *
 from decentral_jax.transforms._exact_phases import *
@@ -66,11 +72,14 @@ from decentral_jax.transforms._tracking import *
 
 __all__: list[str] = []
 __all__ += _accumulation.__all__
+__all__ += _adaptive_momentum.__all__
+__all__ += _agreement.__all__
 __all__ += _amsgrad.__all__
 __all__ += _asynchronous.__all__
 __all__ += _averaging.__all__
 __all__ += _compressed_gossip.__all__
 __all__ += _delayed_nesterov.__all__
+__all__ += _drift_correction.__all__
 __all__ += _error_feedback.__all__
 __all__ += _error_reset.__all__
 __all__ += _exact_phases.__all__

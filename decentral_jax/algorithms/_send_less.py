@@ -1,0 +1,160 @@
+"""One call that sends fewer bytes, and chooses its settings itself."""
+
+import math
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from decentral_jax import compression, transforms
+from decentral_jax._core.checks import (
+    check_axis_name,
+    check_int,
+    check_interval,
+    check_static,
+    check_trees,
+    require_params,
+)
+from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax.transforms._local_optimizer import (
+    Optimizer,
+    OptimizerLike,
+    local_optimizer,
+)
+
+__all__ = ["send_less"]
+
+CODEC = compression.block_quantize(2)
+# The outer momentum remembers this many steps, but at least this many exchanges.
+HORIZON_STEPS = 120
+HORIZON_EXCHANGES = 10
+# The longest period for which the correction of different data has its full strength.
+FULL_CORRECTION = 4
+
+
+def send_less(
+    optimizer: OptimizerLike,
+    *,
+    ratio: float,
+    num_steps: int,
+    different_data: bool = False,
+    axis_name: AxisName = "workers",
+) -> Optimizer:
+    r"""Sends `ratio` times fewer bytes than an all-reduce, without further tuning.
+
+    Local steps, and an exchange of two bits per entry in each direction. Pass the
+    optimizer and the schedule that you have tuned for an all-reduce with as many
+    workers. The page "How to choose" says what each ratio has cost in loss.
+
+    The rule, for :math:`n` workers:
+
+    1. Each worker runs the optimizer on its own gradient divided by :math:`\sqrt n`,
+       which has as much noise as the mean gradient.
+    2. Every :math:`H = \lceil \text{ratio} / 15.06 \rceil` steps, the workers average
+       their changes, with `dj.error_feedback` and
+       `bidirectional(block_quantize(2))`. For parameters in half precision, whose
+       all-reduce sends half as much, 7.76 replaces 15.06.
+    3. `dj.adaptive_momentum` lengthens the mean change, with the momentum
+       :math:`\max(0.9, 1 - H / 120)`, and fades out toward step `num_steps`.
+
+    With `different_data`, `dj.drift_correction` comes first, with the same compressor
+    and the strength :math:`\min(1, 2 / \sqrt H)`. It sends as much as the averaging, so
+    `ratio` counts twice in :math:`H`, and gradients are divided by :math:`n`, because
+    one worker's loss may curve that much more than the mean. Only the full strength, up
+    to a ratio of 30, removes all bias.
+
+    The state has three float32 copies of the parameters beside the optimizer's, and
+    five with `different_data`. Evaluate `dj.eval_params`, which includes the steps since
+    the last exchange, and log `dj.diagnostics`.
+
+    Args:
+      optimizer: Any optax optimizer, or a learning rate or schedule for plain SGD.
+      ratio: How many times fewer bytes to send than `dj.all_reduce_sgd`. Rounding the
+        period up may save more; below 100,000 parameters, padding may save a little
+        less.
+      num_steps: Number of calls of `update` in the whole run. Later steps average
+        without momentum.
+      different_data: Whether the workers' data differ, such as in classes, languages,
+        or sources. False is for random parts of one data set.
+      axis_name: Name of the worker axis.
+
+    Raises:
+      TypeError, ValueError: If an argument is invalid. `init` raises a ValueError if
+        the run would end before its first exchange.
+
+    Example:
+      >>> import decentral_jax as dj, optax
+      >>> schedule = optax.warmup_cosine_decay_schedule(0.0, 3e-3, 500, 10_000)
+      >>> tx = dj.send_less(optax.adamw(schedule), ratio=200, num_steps=10_000)
+    """
+    check_static("ratio", ratio, "a Python number")
+    ratio = check_interval("ratio", ratio, 1.0, math.inf, closed="left")
+    num_steps = check_int("num_steps", num_steps, minimum=1)
+    if not isinstance(different_data, bool):
+        raise TypeError(
+            f"different_data must be a bool, got {different_data!r}: pass True or False."
+        )
+    check_axis_name(axis_name)
+    local = local_optimizer(optimizer)
+    compressor = compression.bidirectional(CODEC)
+    feedback = transforms.error_feedback(compressor, axis_name=axis_name)
+
+    def algorithm(params: optax.Params | None) -> Optimizer:
+        """Constructs the chain, whose period depends on the parameters' dtypes."""
+        period = _period(params, ratio, num_steps, different_data)
+        exchange = transforms.adaptive_momentum(
+            feedback,
+            momentum=1 - min(period / HORIZON_STEPS, 1 / HORIZON_EXCHANGES),
+            num_exchanges=num_steps // period,
+            axis_name=axis_name,
+        )
+        averaging = transforms.average_parameters(
+            period=period, exchange=exchange, axis_name=axis_name
+        )
+        if not different_data:
+            return optax.chain(_divide_by_workers(0.5, axis_name), local, averaging)
+        strength = min(1.0, math.sqrt(FULL_CORRECTION / period))
+        correction = transforms.drift_correction(
+            compressor, period=period, strength=strength, axis_name=axis_name
+        )
+        scaling = _divide_by_workers(1.0, axis_name)
+        return optax.chain(correction, scaling, local, averaging)
+
+    def init_fn(params):
+        return algorithm(params).init(params)
+
+    def update_fn(updates, state, params=None, **extra_args):
+        return algorithm(params).update(updates, state, params, **extra_args)
+
+    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def _period(
+    params: optax.Params | None, ratio: float, num_steps: int, different_data: bool
+) -> int:
+    """Returns the shortest period that saves enough bytes."""
+    check_trees("params", require_params(params, "send_less"))
+    # The narrowest leaves shrink least. Double precision counts as single.
+    dtypes = [jnp.result_type(x) for x in jax.tree.leaves(params)]
+    entry_bits = min([32, *(8 * dtype.itemsize for dtype in dtypes)])
+    sent_bits = CODEC.bits * (1 + entry_bits / CODEC.block)
+    saving = entry_bits / sent_bits / (2 if different_data else 1)
+    period = math.ceil(ratio / saving)
+    if period > num_steps:
+        raise ValueError(
+            f"ratio={ratio:g} needs {period} steps between two exchanges, more than "
+            f"num_steps={num_steps}: pass a ratio of at most {int(num_steps * saving)}, "
+            "or train longer."
+        )
+    return period
+
+
+def _divide_by_workers(power: float, axis_name: AxisName) -> Optimizer:
+    """Divides gradients by a power of the number of workers."""
+
+    def update_fn(updates, state, params=None, **extra_args):
+        check_trees("updates", updates)
+        divisor = WorkerAxis.bind(axis_name).size ** power
+        return jax.tree.map(lambda g: g / divisor, updates), state
+
+    return optax.GradientTransformationExtraArgs(optax.init_empty_state, update_fn)

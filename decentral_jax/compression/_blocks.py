@@ -1,0 +1,103 @@
+"""Quantization to one or two bits, with levels that are fitted to each block."""
+
+import dataclasses
+import math
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral_jax._core.checks import check_int
+from decentral_jax._core.numbers import PyTree, wide
+from decentral_jax.compression._base import Codec, Like
+from decentral_jax.compression._planes import eighths, pack, unpack
+
+
+@dataclasses.dataclass(frozen=True)
+class BlockQuantize(Codec):
+    """See `block_quantize`."""
+
+    bits: int
+    block: int
+
+    def compress(self, key: jax.Array, x: jax.Array) -> tuple[jax.Array, jax.Array]:
+        """Returns one bit plane per bit, and the magnitudes, `[bits, blocks, 1]`."""
+        blocks = self._in_blocks(wide(x))
+        sizes = jnp.abs(blocks)
+        # The last block may be padded with zeros, which do not count.
+        lengths = np.minimum(self.block, x.size - self.block * np.arange(len(blocks)))
+        lengths = jnp.asarray(lengths[:, None], sizes.dtype)
+
+        def total(values):
+            return values.sum(1, keepdims=True)
+
+        codes = (blocks < 0).astype(jnp.uint8)
+        if self.bits == 1:
+            magnitudes = [total(sizes) / lengths]
+        else:
+            is_large = sizes > jnp.sqrt(total(sizes**2) / lengths)
+            num_large = total(is_large.astype(sizes.dtype))
+            magnitudes = [
+                total(jnp.where(is_large, 0, sizes))
+                / jnp.maximum(lengths - num_large, 1),
+                total(jnp.where(is_large, sizes, 0)) / jnp.maximum(num_large, 1),
+            ]
+            codes |= is_large.astype(jnp.uint8) << 1
+        planes = pack(eighths(codes.reshape(-1)[: x.size]), self.bits)
+        return planes, jnp.stack(magnitudes).astype(x.dtype)
+
+    def decompress(self, key: jax.Array, payload: PyTree, like: Like) -> jax.Array:
+        """Returns each entry's sign times the magnitude of its class."""
+        planes, magnitudes = payload
+        size = math.prod(like.shape)
+        codes = self._in_blocks(unpack(planes, (size,)))
+        values = jnp.where(codes >> 1 == 1, magnitudes[-1], magnitudes[0])
+        values = jnp.where(codes & 1 == 1, -values, values)
+        return values.reshape(-1)[:size].reshape(like.shape).astype(like.dtype)
+
+    def _in_blocks(self, x: jax.Array) -> jax.Array:
+        """Returns the entries as `[blocks, block]`, with zeros at the end."""
+        padded = jnp.pad(x.reshape(-1), (0, -x.size % self.block))
+        return padded.reshape(-1, self.block)
+
+
+def block_quantize(bits: int, *, block: int = 512) -> BlockQuantize:
+    r"""Constructs a quantizer whose levels are fitted to each block of entries.
+
+    The first bit of an entry is its sign. The second one tells whether its magnitude is
+    above the root mean square of its block, which divides the block into two classes.
+    With one bit, the block is a single class. Each class :math:`S` sends its mean
+    magnitude:
+
+    .. math:: C(x)_k = \mathrm{sgn}(x_k) \, \frac1{|S|} \sum_{l \in S} |x_l|
+              \quad \text{for } k \in S, \qquad \mathrm{sgn}(0) = 1.
+
+    The error is never longer than the block. For normally distributed entries, its
+    square is 12% of the block's with two bits, and 36% with one. Unlike with `sign` and
+    `quantize`, an outlier affects only its block, and a block of zeros stays 0.
+
+    The result is biased, so use it with `dj.error_feedback`. With the default `block`,
+    float32 entries shrink 15.06 times with two bits, and 30.12 times with one.
+
+    Args:
+      bits: Number of bits per entry, 1 or 2.
+      block: Number of successive entries that share their magnitudes.
+
+    References:
+      Zheng, Huang & Kwok, "Communication-Efficient Distributed Blockwise Momentum SGD
+      with Error-Feedback", NeurIPS 2019, for one bit; Lloyd, "Least squares
+      quantization in PCM", 1982, for the means of classes.
+
+    Example:
+      >>> import decentral_jax as dj, jax, jax.numpy as jnp
+      >>> codec, key = dj.compression.block_quantize(2), jax.random.key(0)
+      >>> x = jnp.array([1.0, -9.0, 2.0, -3.0])
+      >>> codec.decompress(key, codec.compress(key, x), x)
+      Array([ 2., -9.,  2., -2.], dtype=float32)
+    """
+    bits = check_int("bits", bits, minimum=1)
+    if bits > 2:
+        raise ValueError(
+            f"bits must be 1 or 2, got {bits}: for 3 to 8 bits, pass quantize(bits)."
+        )
+    return BlockQuantize(bits, check_int("block", block, minimum=1))

@@ -1,0 +1,113 @@
+"""An outer step whose size follows from how well the workers agree."""
+
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from decentral_jax._core.checks import check_int, check_interval, require_params
+from decentral_jax._core.numbers import advance, fitted, wide, wide_zeros
+from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax.transforms._agreement import AgreementState, measure_agreement
+
+__all__ = ["AdaptiveMomentumState", "adaptive_momentum"]
+
+
+class AdaptiveMomentumState(NamedTuple):
+    """State of `adaptive_momentum`."""
+
+    count: jax.typing.ArrayLike  # shape=(), dtype=int32: exchanges so far
+    momentum: optax.Updates  # like params, at least float32: m, equal on all workers
+    inner: AgreementState  # with the state of the exchange
+
+    schedules = ("count",)  # continues if the number of workers changes
+
+
+def adaptive_momentum(
+    exchange: optax.GradientTransformation,
+    *,
+    momentum: float | jax.Array = 0.9,
+    num_exchanges: int | None = None,
+    axis_name: AxisName = "workers",
+) -> optax.GradientTransformationExtraArgs:
+    r"""Lengthens the workers' mean change by as much as their noise has shortened it.
+
+    Adam and Muon divide a gradient by its size. One worker's gradient is mostly noise,
+    so its steps make less progress than steps with the mean gradient, and averaging
+    removes the noise but does not restore the progress. With the result :math:`\bar d`
+    of the exchange, and its `dj.measure_agreement` :math:`\rho`, clipped to
+    :math:`[1/n, 1]`, this returns
+
+    .. math::
+       \bar d + \phi \, m, \qquad
+       m \leftarrow \beta m + (1 - \beta) \Bigl(\frac1\rho - 1\Bigr) \bar d_\perp.
+
+    A change that persists is thus multiplied by :math:`1 / \rho`, but slowly: at once,
+    that would overshoot where the local steps have already converged. If the workers
+    agree, it is plain averaging.
+
+    - :math:`\bar d_\perp` is :math:`\bar d` without the part that is parallel to the
+      parameters, leaf by leaf, so that weight decay is not multiplied.
+    - :math:`\phi = \min(1, (1 - \beta) r / 2)` fades the momentum out while :math:`r`,
+      the number of remaining exchanges, falls to 0, where it stays.
+
+    Pass it as the `exchange` of `dj.average_parameters`, without an `outer` optimizer.
+    It keeps one copy of the parameters, at least float32.
+
+    Args:
+      exchange: Transformation that averages over the workers, such as
+        `dj.error_feedback` or `dj.average_gradients`.
+      momentum: :math:`\beta`, in [0, 1).
+      num_exchanges: Number of exchanges of the run. None means :math:`\phi = 1`.
+      axis_name: Name of the worker axis.
+
+    References:
+      Jhunjhunwala, Wang & Joshi, "FedExP: Speeding Up Federated Averaging via
+      Extrapolation", ICLR 2023, which multiplies by :math:`1 / (2 \rho)` at once.
+
+    Example:
+      >>> import decentral_jax as dj, optax
+      >>> exchange = dj.adaptive_momentum(dj.average_gradients(), num_exchanges=500)
+      >>> averaging = dj.average_parameters(period=20, exchange=exchange)
+      >>> tx = optax.chain(optax.adamw(1e-3), averaging)
+    """
+    measured = measure_agreement(exchange, axis_name=axis_name)
+    beta = check_interval("momentum", momentum, 0.0, 1.0, closed="left")
+    if num_exchanges is not None:
+        num_exchanges = check_int("num_exchanges", num_exchanges, minimum=1)
+
+    def init_fn(params):
+        inner = measured.init(params)
+        zeros = jax.tree.map(wide_zeros, params)
+        return AdaptiveMomentumState(jnp.zeros([], jnp.int32), zeros, inner)
+
+    def update_fn(updates, state, params=None, **extra_args):
+        params = require_params(params, "adaptive_momentum")
+        mean, inner = measured.update(updates, state.inner, params, **extra_args)
+        count, rho = advance(state.count), inner.agreement
+        extra = 1 / jnp.clip(rho, 1 / WorkerAxis.bind(axis_name).size, 1) - 1
+        fade = 1.0
+        if num_exchanges is not None:
+            remaining = float(num_exchanges) - count.astype(rho.dtype)
+            fade = jnp.clip((1 - fitted(beta, rho)) * remaining / 2, 0, 1)
+
+        def accumulate(m, d, z):
+            decay = fitted(beta, m)
+            change = fitted(extra, m) * _orthogonal_part(wide(d), wide(z))
+            return decay * m + (1 - decay) * change
+
+        def step(d, m):
+            return (wide(d) + fitted(fade, m) * m).astype(d.dtype)
+
+        moment = jax.tree.map(accumulate, state.momentum, mean, params)
+        new = AdaptiveMomentumState(count, moment, inner)
+        return jax.tree.map(step, mean, moment), new
+
+    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def _orthogonal_part(x: jax.Array, direction: jax.Array) -> jax.Array:
+    """Returns an array without its part along a direction, which may be 0."""
+    length = jnp.sum(direction**2)
+    return x - direction * (jnp.sum(x * direction) / jnp.where(length > 0, length, 1))

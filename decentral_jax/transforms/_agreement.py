@@ -1,0 +1,116 @@
+"""How well the workers' changes agree, and how much of them compression holds back."""
+
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from decentral_jax._core.checks import check_axis_name, check_optimizer
+from decentral_jax._core.nnx import values
+from decentral_jax._core.numbers import PyTree, wide, widest
+from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax.transforms._checked import states_in
+from decentral_jax.transforms._error_feedback import ResidualState
+
+__all__ = ["AgreementState", "diagnostics", "measure_agreement"]
+
+
+class AgreementState(NamedTuple):
+    """State of `measure_agreement`; its numbers are equal on all workers."""
+
+    agreement: jax.Array  # shape=(), at least float32: of the last exchange, or 0
+    residual: jax.Array  # shape=(), at least float32: after the last exchange, or 0
+    inner: optax.OptState  # state of the exchange
+
+
+def measure_agreement(
+    exchange: optax.GradientTransformation, *, axis_name: AxisName = "workers"
+) -> optax.GradientTransformationExtraArgs:
+    r"""Runs an exchange unchanged, and records two numbers for `dj.diagnostics`.
+
+    If the exchange gets :math:`d_i` from worker :math:`i`, returns :math:`\bar d`, and
+    keeps the residuals :math:`e_i` of a `dj.error_feedback`, these are
+
+    .. math::
+       \text{agreement} = \frac{\|\bar d\|^2}{\frac1n \sum_i \|d_i\|^2}, \qquad
+       \text{residual} = \sqrt{\frac{\sum_i \|e_i\|^2}{\sum_i \|d_i\|^2}}.
+
+    Both are 0 if all :math:`d_i` are. It costs an all-reduce of two numbers.
+
+    Args:
+      exchange: Transformation that averages over the workers, such as
+        `dj.error_feedback` or `dj.average_gradients`.
+      axis_name: Name of the worker axis.
+
+    Example:
+      >>> import decentral_jax as dj, optax
+      >>> exchange = dj.measure_agreement(dj.error_feedback(dj.compression.sign()))
+      >>> tx = dj.diloco(optax.adamw(1e-3), period=30, exchange=exchange)
+    """
+    check_optimizer("exchange", exchange)
+    check_axis_name(axis_name)
+    inner = optax.with_extra_args_support(exchange)
+
+    def init_fn(params):
+        state = inner.init(params)
+        dtype = widest(params)
+        return AgreementState(jnp.zeros([], dtype), jnp.zeros([], dtype), state)
+
+    def update_fn(updates, state, params=None, **extra_args):
+        mean, new = inner.update(updates, state.inner, params, **extra_args)
+        dtype = state.agreement.dtype
+        residuals = [found.residual for found in states_in(new, ResidualState)]
+        own = jnp.stack([_squared_norm(x, dtype) for x in (updates, residuals)])
+        change, residual = WorkerAxis.bind(axis_name).mean(own)
+        change = jnp.where(change == 0, jnp.inf, change)
+        agreement = _squared_norm(mean, dtype) / change
+        return mean, AgreementState(agreement, jnp.sqrt(residual / change), new)
+
+    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def _squared_norm(tree: PyTree, dtype: jnp.dtype) -> jax.Array:
+    """Returns the sum of the squares of all entries."""
+    sums = [jnp.sum(wide(x) ** 2).astype(dtype) for x in jax.tree.leaves(tree)]
+    return sum(sums, jnp.zeros([], dtype))
+
+
+def diagnostics(opt_state: optax.OptState) -> dict[str, jax.Array]:
+    r"""Returns two numbers of the last exchange that show whether training is healthy.
+
+    - "agreement" is :math:`1/n` if the changes of :math:`n` workers are independent
+      noise, and 1 if they are equal. Near 1, more workers add nothing.
+    - "residual" is the length of what compression has held back, in units of one
+      worker's change.
+
+    Both are 0 before the first exchange. `dj.measure_agreement` defines them, and the
+    page "How to choose" has their healthy ranges. Reading them computes and sends
+    nothing, inside a step or outside.
+
+    Args:
+      opt_state: State of `dj.send_less`, or of another transformation with one
+        `dj.measure_agreement`; of an `nnx.Optimizer`, its attribute `opt_state`.
+
+    Raises:
+      ValueError: If the state has no such numbers, or several pairs of them.
+
+    Example:
+      >>> import decentral_jax as dj, jax.numpy as jnp
+      >>> tx = dj.send_less(0.1, ratio=30, num_steps=1000)
+      >>> sorted(dj.diagnostics(tx.init(jnp.zeros(3))))
+      ['agreement', 'residual']
+    """
+    found = states_in(values(opt_state), AgreementState)
+    if not found:
+        raise ValueError(
+            "opt_state must be the state of dj.send_less, or of an exchange in "
+            f"dj.measure_agreement, got a {type(opt_state).__name__} without one: pass "
+            "the optimizer's state, such as optimizer.opt_state."
+        )
+    if len(found) > 1:
+        raise ValueError(
+            f"opt_state must hold one measured exchange, got {len(found)}, as with "
+            "fragments or optax.partition: pass the part of the state that holds one."
+        )
+    return {"agreement": found[0].agreement, "residual": found[0].residual}

@@ -1,0 +1,131 @@
+"""A correction of each worker's gradients for how its data differ from the others'."""
+
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from decentral_jax._core.checks import (
+    check_axis_name,
+    check_int,
+    check_interval,
+    check_period,
+)
+from decentral_jax._core.numbers import (
+    PyTree,
+    advance,
+    fitted,
+    sendable,
+    wide,
+    wide_zeros,
+)
+from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax.compression import Compressor
+from decentral_jax.compression._base import check_compressor
+from decentral_jax.transforms._checked import checked
+from decentral_jax.transforms._stacks import average_compressed
+
+__all__ = ["DriftCorrectionState", "drift_correction"]
+
+
+class DriftCorrectionState(NamedTuple):
+    """State of `drift_correction`."""
+
+    count: jax.typing.ArrayLike  # shape=(), dtype=int32: steps so far
+    # Both like params, at least float32.
+    correction: optax.Updates  # c_i, whose sum over the workers is 0
+    total: optax.Updates  # sum of the corrected gradients since the last exchange
+    memory: PyTree  # the compressor's state, equal on all workers
+
+    joint = True
+
+
+def drift_correction(
+    compressor: Compressor,
+    *,
+    period: int,
+    strength: float | jax.Array = 1.0,
+    seed: int = 0,
+    axis_name: AxisName = "workers",
+) -> optax.GradientTransformationExtraArgs:
+    r"""Subtracts from a worker's gradients how they differed from the mean gradient.
+
+    Each step returns :math:`g_i - c_i`. Every `period` steps, the workers exchange
+    :math:`h_i`, the mean of what they have returned since the last exchange:
+
+    .. math::
+       c_i \leftarrow \kappa \Bigl(c_i + C(h_i) - \frac1n \sum_j C(h_j)\Bigr).
+
+    The corrections start at 0, and their sum stays 0. Place it before the optimizer of
+    an algorithm with local steps. With :math:`\kappa = 1`, every worker's optimizer
+    gets gradients of 0 at the optimum of the mean loss, so that Adam stays there, too.
+    `dj.scaffold` corrects updates after the optimizer, which suffices only for SGD.
+
+    A correction is one period old. If gradients change within a period, a full one
+    makes neural networks unstable: choose a lower `strength`.
+
+    It keeps two copies of the parameters, at least float32.
+
+    Args:
+      compressor: :math:`C`, from `dj.compression`.
+      period: Number of steps between two exchanges.
+      strength: :math:`\kappa`, in [0, 1].
+      seed: Seed for the compressor's random numbers.
+      axis_name: Name of the worker axis.
+
+    References:
+      Karimireddy et al., "SCAFFOLD: Stochastic Controlled Averaging for Federated
+      Learning", ICML 2020; with compressed increments as in Huang, Li & Li, "Stochastic
+      Controlled Averaging for Federated Learning with Communication Compression", ICLR
+      2024.
+
+    Example:
+      >>> import decentral_jax as dj, optax
+      >>> correction = dj.drift_correction(dj.compression.identity(), period=4)
+      >>> tx = optax.chain(correction, dj.local_sgd(optax.adam(1e-3), period=4))
+    """
+    check_compressor(compressor)
+    period = check_period(period)
+    strength = check_interval("strength", strength, 0.0, 1.0)
+    seed = check_int("seed", seed, minimum=0)
+    check_axis_name(axis_name)
+
+    def init_fn(params):
+        zeros = [jax.tree.map(wide_zeros, params) for _ in range(2)]
+        memory = compressor.init(jax.tree.leaves(params))
+        return DriftCorrectionState(jnp.zeros([], jnp.int32), *zeros, memory)
+
+    def update_fn(updates, state, params=None, **extra_args):
+        axis = WorkerAxis.bind(axis_name)
+        corrected = jax.tree.map(lambda g, c: wide(g) - c, updates, state.correction)
+        total = optax.tree.add(state.total, corrected)
+
+        def renew(c, own, mean):
+            return fitted(strength, c) * (c + wide(own) - wide(mean))
+
+        def exchange(correction, total, memory):
+            sent = sendable(jax.tree.map(lambda x: x / period, total), updates)
+            key = axis.step_key(seed, state.count)
+            own, mean, memory = average_compressed(compressor, key, sent, memory, axis)
+            correction = jax.tree.map(renew, correction, own, mean)
+            return correction, optax.tree.zeros_like(total), memory
+
+        def wait(*fields):
+            return fields
+
+        count = advance(state.count, period)
+        fields = axis.cond_every(
+            period, count, exchange, wait, state.correction, total, state.memory
+        )
+        new = DriftCorrectionState(count, *fields)
+        return optax.tree.cast_like(corrected, updates), new
+
+    return checked(
+        "drift_correction",
+        init_fn,
+        update_fn,
+        like="correction",
+        needs_params=False,
+        elementwise=True,
+    )
