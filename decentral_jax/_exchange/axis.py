@@ -246,7 +246,9 @@ class WorkerAxis(BoundAxis):
         """
         self._check_ordered()
         _, unpack = packed(jax.tree.map(lambda x: x[0], tree), self, math.inf)
-        arrays = jax.vmap(lambda row: packed(row, self, math.inf)[0])(tree)
+        arrays = jax.vmap(
+            lambda row: packed(row, self, math.inf)[0], axis_size=self.size
+        )(tree)
 
         def exchange(x):
             # A device receives the rows of all its workers together.

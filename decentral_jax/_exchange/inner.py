@@ -166,10 +166,21 @@ def running_on_parts(specs: PyTree, sizes: Mapping[str, int]) -> Iterator[None]:
         _AXES.reset(token)
 
 
+def splitting_axes() -> tuple[str, ...]:
+    """Returns the inner axes that split any array on whose parts an algorithm runs."""
+    return tuple(sorted(frozenset().union(*_AXES.get())))
+
+
 def on_all_parts(condition: jax.Array) -> jax.Array:
     """Returns whether a condition is true on all devices of this worker."""
-    names = tuple(sorted(frozenset().union(*_AXES.get())))
+    names = splitting_axes()
     return lax.pmin(condition, names) if names else condition
+
+
+def sum_over_parts(x: jax.Array) -> jax.Array:
+    """Returns the sum over the devices that hold this worker's different parts."""
+    names = splitting_axes()
+    return lax.psum(x, names) if names else x
 
 
 def check_may_join(name: str) -> None:

@@ -53,7 +53,7 @@ def send_less(
     2. Every :math:`H = \lceil \text{ratio} / 15.06 \rceil` steps, the workers average
        their changes, with `dj.error_feedback` and
        `bidirectional(block_quantize(2))`. For parameters in half precision, whose
-       all-reduce sends half as much, 7.76 replaces 15.06.
+       all-reduce sends half as much, 7.53 replaces 15.06.
     3. `dj.adaptive_momentum` lengthens the mean change, with the momentum
        :math:`\max(0.9, 1 - H / 120)`, and fades out toward step `num_steps`.
 
@@ -64,14 +64,17 @@ def send_less(
     to a ratio of 30, removes all bias.
 
     The state has three float32 copies of the parameters beside the optimizer's, and
-    five with `different_data`. Evaluate `dj.eval_params`, which includes the steps since
-    the last exchange, and log `dj.diagnostics`.
+    five with `different_data`. Evaluate `dj.eval_params`, which includes the steps
+    since the last exchange, and log `dj.diagnostics`.
+
+    `update` refuses `active`, and with `different_data` also `worker_weight`. In
+    `dj.sharded`, all arrays must be split over the same inner axes.
 
     Args:
       optimizer: Any optax optimizer, or a learning rate or schedule for plain SGD.
       ratio: How many times fewer bytes to send than `dj.all_reduce_sgd`. Rounding the
-        period up may save more; below 100,000 parameters, padding may save a little
-        less.
+        period up may save more; below about 20,000 parameters per worker, padding may
+        save a little less.
       num_steps: Number of calls of `update` in the whole run. Later steps average
         without momentum.
       different_data: Whether the workers' data differ, such as in classes, languages,
@@ -92,7 +95,8 @@ def send_less(
     num_steps = check_int("num_steps", num_steps, minimum=1)
     if not isinstance(different_data, bool):
         raise TypeError(
-            f"different_data must be a bool, got {different_data!r}: pass True or False."
+            f"different_data must be a bool, got {different_data!r}: pass True or "
+            "False."
         )
     check_axis_name(axis_name)
     local = local_optimizer(optimizer)
@@ -137,14 +141,15 @@ def _period(
     # The narrowest leaves shrink least. Double precision counts as single.
     dtypes = [jnp.result_type(x) for x in jax.tree.leaves(params)]
     entry_bits = min([32, *(8 * dtype.itemsize for dtype in dtypes)])
-    sent_bits = CODEC.bits * (1 + entry_bits / CODEC.block)
+    # Changes are widened before they are compressed, so magnitudes have 32 bits.
+    sent_bits = CODEC.bits * (1 + 32 / CODEC.block)
     saving = entry_bits / sent_bits / (2 if different_data else 1)
     period = math.ceil(ratio / saving)
     if period > num_steps:
         raise ValueError(
             f"ratio={ratio:g} needs {period} steps between two exchanges, more than "
-            f"num_steps={num_steps}: pass a ratio of at most {int(num_steps * saving)}, "
-            "or train longer."
+            f"num_steps={num_steps}: pass a ratio of at most "
+            f"{int(num_steps * saving)}, or train longer."
         )
     return period
 

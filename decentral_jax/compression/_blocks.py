@@ -5,7 +5,6 @@ import math
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 
 from decentral_jax._core.checks import check_int
 from decentral_jax._core.numbers import PyTree, wide
@@ -25,8 +24,11 @@ class BlockQuantize(Codec):
         blocks = self._in_blocks(wide(x))
         sizes = jnp.abs(blocks)
         # The last block may be padded with zeros, which do not count.
-        lengths = np.minimum(self.block, x.size - self.block * np.arange(len(blocks)))
-        lengths = jnp.asarray(lengths[:, None], sizes.dtype)
+        # A NumPy constant would fail in JAX in a conditional under an outer vmap.
+        num_blocks, length = blocks.shape
+        is_last = jnp.arange(num_blocks)[:, None] == num_blocks - 1
+        lengths = jnp.where(is_last, length - (blocks.size - x.size), length)
+        lengths = lengths.astype(sizes.dtype)
 
         def total(values):
             return values.sum(1, keepdims=True)
@@ -57,8 +59,8 @@ class BlockQuantize(Codec):
 
     def _in_blocks(self, x: jax.Array) -> jax.Array:
         """Returns the entries as `[blocks, block]`, with zeros at the end."""
-        padded = jnp.pad(x.reshape(-1), (0, -x.size % self.block))
-        return padded.reshape(-1, self.block)
+        block = min(self.block, max(x.size, 1))
+        return jnp.pad(x.reshape(-1), (0, -x.size % block)).reshape(-1, block)
 
 
 def block_quantize(bits: int, *, block: int = 512) -> BlockQuantize:
@@ -81,7 +83,8 @@ def block_quantize(bits: int, *, block: int = 512) -> BlockQuantize:
 
     Args:
       bits: Number of bits per entry, 1 or 2.
-      block: Number of successive entries that share their magnitudes.
+      block: Number of successive entries that share their magnitudes. The last block
+        of a leaf may be shorter.
 
     References:
       Zheng, Huang & Kwok, "Communication-Efficient Distributed Blockwise Momentum SGD

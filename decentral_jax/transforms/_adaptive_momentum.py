@@ -1,15 +1,18 @@
 """An outer step whose size follows from how well the workers agree."""
 
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
-from decentral_jax._core.checks import check_int, check_interval, require_params
+from decentral_jax._core.checks import check_int, check_interval
 from decentral_jax._core.numbers import advance, fitted, wide, wide_zeros
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._exchange.packing import stacked
 from decentral_jax.transforms._agreement import AgreementState, measure_agreement
+from decentral_jax.transforms._checked import checked
 
 __all__ = ["AdaptiveMomentumState", "adaptive_momentum"]
 
@@ -37,20 +40,21 @@ def adaptive_momentum(
     so its steps make less progress than steps with the mean gradient, and averaging
     removes the noise but does not restore the progress. With the result :math:`\bar d`
     of the exchange, and its `dj.measure_agreement` :math:`\rho`, clipped to
-    :math:`[1/n, 1]`, this returns
+    :math:`[1/n, 1]`,
 
     .. math::
-       \bar d + \phi \, m, \qquad
-       m \leftarrow \beta m + (1 - \beta) \Bigl(\frac1\rho - 1\Bigr) \bar d_\perp.
+       m \leftarrow \beta m + (1 - \beta) \Bigl(\frac1\rho - 1\Bigr) \bar d_\perp,
+       \qquad \text{result: } \bar d + \phi \, m.
 
     A change that persists is thus multiplied by :math:`1 / \rho`, but slowly: at once,
     that would overshoot where the local steps have already converged. If the workers
     agree, it is plain averaging.
 
     - :math:`\bar d_\perp` is :math:`\bar d` without the part that is parallel to the
-      parameters, leaf by leaf, so that weight decay is not multiplied.
+      parameters, leaf by leaf, so that weight decay is not multiplied. In
+      `dj.average_parameters`, these are the common model of the last exchange.
     - :math:`\phi = \min(1, (1 - \beta) r / 2)` fades the momentum out while :math:`r`,
-      the number of remaining exchanges, falls to 0, where it stays.
+      the number of exchanges after this one, falls to 0, where it stays.
 
     Pass it as the `exchange` of `dj.average_parameters`, without an `outer` optimizer.
     It keeps one copy of the parameters, at least float32.
@@ -78,13 +82,13 @@ def adaptive_momentum(
         num_exchanges = check_int("num_exchanges", num_exchanges, minimum=1)
 
     def init_fn(params):
-        inner = measured.init(params)
+        inner = cast(AgreementState, measured.init(params))
         zeros = jax.tree.map(wide_zeros, params)
         return AdaptiveMomentumState(jnp.zeros([], jnp.int32), zeros, inner)
 
-    def update_fn(updates, state, params=None, **extra_args):
-        params = require_params(params, "adaptive_momentum")
+    def update_fn(updates, state, params, **extra_args):
         mean, inner = measured.update(updates, state.inner, params, **extra_args)
+        inner = cast(AgreementState, inner)
         count, rho = advance(state.count), inner.agreement
         extra = 1 / jnp.clip(rho, 1 / WorkerAxis.bind(axis_name).size, 1) - 1
         fade = 1.0
@@ -92,19 +96,30 @@ def adaptive_momentum(
             remaining = float(num_exchanges) - count.astype(rho.dtype)
             fade = jnp.clip((1 - fitted(beta, rho)) * remaining / 2, 0, 1)
 
-        def accumulate(m, d, z):
+        def step(m, d, z):
             decay = fitted(beta, m)
             change = fitted(extra, m) * _orthogonal_part(wide(d), wide(z))
-            return decay * m + (1 - decay) * change
+            m = decay * m + (1 - decay) * change
+            return (wide(d) + fitted(fade, m) * m).astype(d.dtype), m
 
-        def step(d, m):
-            return (wide(d) + fitted(fade, m) * m).astype(d.dtype)
+        # Many small leaves of one shape take their steps together, to compile faster.
+        structure = jax.tree.structure(mean)
+        leaves = [jax.tree.leaves(tree) for tree in (state.momentum, mean, params)]
+        stack, unstack = stacked(*leaves)
+        numbers = stack(np.arange(structure.num_leaves))
+        results = [
+            (jax.vmap(step) if number.ndim else step)(*arrays)
+            for number, *arrays in zip(numbers, *map(stack, leaves), strict=True)
+        ]
+        steps, moment = (
+            structure.unflatten(unstack([pair[i] for pair in results])) for i in (0, 1)
+        )
+        return steps, AdaptiveMomentumState(count, moment, inner)
 
-        moment = jax.tree.map(accumulate, state.momentum, mean, params)
-        new = AdaptiveMomentumState(count, moment, inner)
-        return jax.tree.map(step, mean, moment), new
-
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    # The exchange sends the messages, and checks the extra arguments.
+    return checked(
+        "adaptive_momentum", init_fn, update_fn, like="momentum", sends=False
+    )
 
 
 def _orthogonal_part(x: jax.Array, direction: jax.Array) -> jax.Array:

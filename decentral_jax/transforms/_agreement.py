@@ -6,11 +6,13 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from decentral_jax._core.checks import check_axis_name, check_optimizer
+from decentral_jax._core.checks import check_axis_name
 from decentral_jax._core.nnx import values
 from decentral_jax._core.numbers import PyTree, wide, widest
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
-from decentral_jax.transforms._checked import states_in
+from decentral_jax._exchange.inner import check_may_join, sum_over_parts
+from decentral_jax._exchange.packing import stacked
+from decentral_jax.transforms._checked import check_exchange, states_in
 from decentral_jax.transforms._error_feedback import ResidualState
 
 __all__ = ["AgreementState", "diagnostics", "measure_agreement"]
@@ -36,7 +38,9 @@ def measure_agreement(
        \text{agreement} = \frac{\|\bar d\|^2}{\frac1n \sum_i \|d_i\|^2}, \qquad
        \text{residual} = \sqrt{\frac{\sum_i \|e_i\|^2}{\sum_i \|d_i\|^2}}.
 
-    Both are 0 if all :math:`d_i` are. It costs an all-reduce of two numbers.
+    Both are 0 if all :math:`d_i` are. It costs an all-reduce of two numbers. In
+    `dj.sharded`, all arrays must be split over the same inner axes, and the devices of
+    a worker add up three numbers.
 
     Args:
       exchange: Transformation that averages over the workers, such as
@@ -48,7 +52,7 @@ def measure_agreement(
       >>> exchange = dj.measure_agreement(dj.error_feedback(dj.compression.sign()))
       >>> tx = dj.diloco(optax.adamw(1e-3), period=30, exchange=exchange)
     """
-    check_optimizer("exchange", exchange)
+    check_exchange(exchange)
     check_axis_name(axis_name)
     inner = optax.with_extra_args_support(exchange)
 
@@ -58,13 +62,16 @@ def measure_agreement(
         return AgreementState(jnp.zeros([], dtype), jnp.zeros([], dtype), state)
 
     def update_fn(updates, state, params=None, **extra_args):
+        # The sum over a worker's devices would count an array that they share twice.
+        check_may_join("The agreement of dj.send_less or dj.measure_agreement")
         mean, new = inner.update(updates, state.inner, params, **extra_args)
         dtype = state.agreement.dtype
         residuals = [found.residual for found in states_in(new, ResidualState)]
-        own = jnp.stack([_squared_norm(x, dtype) for x in (updates, residuals)])
-        change, residual = WorkerAxis.bind(axis_name).mean(own)
+        trees = updates, residuals, mean
+        norms = sum_over_parts(jnp.stack([_squared_norm(x, dtype) for x in trees]))
+        change, residual = WorkerAxis.bind(axis_name).mean(norms[:2])
         change = jnp.where(change == 0, jnp.inf, change)
-        agreement = _squared_norm(mean, dtype) / change
+        agreement = norms[2] / change
         return mean, AgreementState(agreement, jnp.sqrt(residual / change), new)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
@@ -72,7 +79,9 @@ def measure_agreement(
 
 def _squared_norm(tree: PyTree, dtype: jnp.dtype) -> jax.Array:
     """Returns the sum of the squares of all entries."""
-    sums = [jnp.sum(wide(x) ** 2).astype(dtype) for x in jax.tree.leaves(tree)]
+    leaves = jax.tree.leaves(tree)
+    stack, _ = stacked(leaves)
+    sums = [jnp.sum(wide(x) ** 2).astype(dtype) for x in stack(leaves)]
     return sum(sums, jnp.zeros([], dtype))
 
 

@@ -34,7 +34,7 @@ from decentral_jax._core.numbers import (
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax.mixing import average, mix
 from decentral_jax.topology import AnyTopology, check_topology
-from decentral_jax.transforms._checked import checked
+from decentral_jax.transforms._checked import check_exchange, checked
 from decentral_jax.transforms._fragments import Fragment, check_rows, check_turns
 from decentral_jax.transforms._stacks import Elementwise, Stacks, on_leaves
 
@@ -298,12 +298,7 @@ def _check_exchange(exchange: Any, topology: Any, wire_dtype: Any) -> None:
         check_topology(topology, doubly_stochastic=True)
     if exchange is None:
         return
-    if not isinstance(exchange, optax.GradientTransformation):
-        raise TypeError(
-            "exchange must be a transformation that averages over the workers, got "
-            f"{exchange!r}: pass, for example, "
-            "dj.error_feedback(dj.compression.quantize(4))."
-        )
+    check_exchange(exchange)
     for name, value in (("topology", topology), ("wire_dtype", wire_dtype)):
         if value is not None:
             raise ValueError(

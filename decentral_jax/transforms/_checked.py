@@ -75,6 +75,16 @@ def checked(
     return optax.GradientTransformationExtraArgs(init, update)
 
 
+def check_exchange(exchange: object) -> None:
+    """Checks that a value is a transformation, and not a compressor, for example."""
+    if not isinstance(exchange, optax.GradientTransformation):
+        raise TypeError(
+            "exchange must be a transformation that averages over the workers, got "
+            f"{exchange!r}: pass, for example, "
+            "dj.error_feedback(dj.compression.quantize(4))."
+        )
+
+
 def inner_optimizer(
     optimizer: optax.GradientTransformation,
 ) -> optax.GradientTransformationExtraArgs:

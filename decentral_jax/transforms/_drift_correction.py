@@ -38,7 +38,7 @@ class DriftCorrectionState(NamedTuple):
     total: optax.Updates  # sum of the corrected gradients since the last exchange
     memory: PyTree  # the compressor's state, equal on all workers
 
-    joint = True
+    joint = True  # the sum over workers means something
 
 
 def drift_correction(
@@ -92,9 +92,9 @@ def drift_correction(
     check_axis_name(axis_name)
 
     def init_fn(params):
-        zeros = [jax.tree.map(wide_zeros, params) for _ in range(2)]
+        correction, total = (jax.tree.map(wide_zeros, params) for _ in range(2))
         memory = compressor.init(jax.tree.leaves(params))
-        return DriftCorrectionState(jnp.zeros([], jnp.int32), *zeros, memory)
+        return DriftCorrectionState(jnp.zeros([], jnp.int32), correction, total, memory)
 
     def update_fn(updates, state, params=None, **extra_args):
         axis = WorkerAxis.bind(axis_name)

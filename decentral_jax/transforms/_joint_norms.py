@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import jax
 
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._exchange.inner import splitting_axes
 from decentral_jax._programs.interpreter import Interpreter, Rule
 
 # Primitives that combine the entries of an array.
@@ -44,6 +45,9 @@ class _Origins(Interpreter[_Origin]):
 
     def operation(self, eqn: Any) -> Rule:
         name, results = eqn.primitive.name, eqn.outvars
+        if name == "psum" and set(splitting_axes()) <= set(eqn.params["axes"]):
+            # A sum over all devices of the worker is equal on them.
+            return lambda values, _: [self.unknown] * len(results)
 
         def follow(values, _):
             value = self.depends(values)
