@@ -51,6 +51,10 @@ ALGORITHMS: dict[str, Callable[[], optax.GradientTransformation]] = {
     "choco_sgd": lambda: dj.choco_sgd(RATE, RING, TOP, consensus_rate=0.3),
     "local_sgd": lambda: dj.local_sgd(RATE, period=4),
     "slowmo": lambda: dj.slowmo(RATE, period=4),
+    "send_less": lambda: dj.send_less(RATE, ratio=60, num_steps=100_000),
+    "send_less, different": lambda: dj.send_less(
+        RATE, ratio=30, num_steps=100_000, different_data=True
+    ),
     "sgp": lambda: dj.sgp(RATE, dj.topology.exponential(N)),
     "sgp, unbalanced": lambda: dj.sgp(RATE, UNBALANCED),
     "qg_dsgdm": lambda: dj.qg_dsgdm(RATE, RING),
@@ -141,6 +145,7 @@ INVARIANTS: dict[str, Callable[[Any, Any, Any], np.ndarray]] = {
     ),
     "d2": lambda params, state, gradient: _mean(state[-1].correction),
     "extra": lambda params, state, gradient: _mean(state[-1].correction),
+    "send_less, different": lambda params, state, gradient: _mean(state[0].correction),
     "choco_sgd": lambda params, state, gradient: np.stack(
         [_mean(state[-1].away), *_public_sum_error(state[-1])]
     ),
@@ -173,7 +178,7 @@ def main() -> None:
     options = parser.parse_args()
     seeds = counted(options.seeds, "seed")
     print(f"jax {jax.__version__}, {options.steps} steps, {seeds}")
-    print(f"{'algorithm':<20}{'float32':>18}{'bfloat16':>18}{'invariant, bf16':>18}")
+    print(f"{'algorithm':<22}{'float32':>18}{'bfloat16':>18}{'invariant, bf16':>18}")
     for name in options.algorithms:
         cells = []
         for dtype in (jnp.float32, jnp.bfloat16):
@@ -182,11 +187,11 @@ def main() -> None:
         error = ""
         if name in INVARIANTS:
             error = f"{invariant(name, jnp.bfloat16, options.steps):.1e}"
-        print(f"{name:<20}{cells[0]:>18}{cells[1]:>18}{error:>18}", flush=True)
+        print(f"{name:<22}{cells[0]:>18}{cells[1]:>18}{error:>18}", flush=True)
     if "d2" in options.algorithms:
         with jax.enable_x64(True):
             found = distances("d2", jnp.float64, options.steps, options.seeds)
-        print(f"{'d2, float64':<20}{f'{found.mean():.4f} ± {found.std():.4f}':>18}")
+        print(f"{'d2, float64':<22}{f'{found.mean():.4f} ± {found.std():.4f}':>18}")
 
 
 if __name__ == "__main__":

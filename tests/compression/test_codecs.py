@@ -17,8 +17,8 @@ from decentral_jax._exchange.axis import WorkerAxis
 from decentral_jax.compression import _selection, _top_one
 from decentral_jax.compression._quantization import _is_counted, _uniform
 from tests.reference import compression
-from tests.support.compressors import PAYLOADS
-from tests.support.layouts import LAYOUTS
+from tests.support.compressors import PAYLOADS, normal
+from tests.support.layouts import LAYOUTS, equations
 
 C = dj.compression
 KEY = jax.random.key(0)
@@ -360,6 +360,62 @@ def test_quantize_to_the_nearest_level(bits):
     np.testing.assert_allclose(np.abs(nearest - x), closest, atol=1e-5)
     errors = [np.mean((each - x) ** 2) for each in (nearest, stochastic)]
     assert errors[0] == pytest.approx(errors[1] / 2, rel=0.1)
+
+
+def round_trip(codec, x):
+    """Returns what the receiver reconstructs, in float64."""
+    restored = jax.jit(lambda x: codec.decompress(KEY, codec.compress(KEY, x), x))(x)
+    assert (restored.shape, restored.dtype) == (x.shape, x.dtype)
+    return np.asarray(restored, np.float64)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16"])
+@pytest.mark.parametrize("bits", [1, 2])
+@pytest.mark.parametrize(
+    ("shape", "block"),
+    [((), 4), ((0, 3), 4), ((7,), 1), ((7,), 8), ((12, 9), 16), ((3, 343), 512)],
+)
+def test_block_quantize(shape, block, bits, dtype):
+    """Last blocks are shorter; the squares of the entries exceed float16's range."""
+    x = jnp.asarray(1000 * np.random.default_rng(0).normal(size=shape), dtype)
+    expected = compression.block_quantize(np.asarray(x, float).ravel(), bits, block)
+    found = round_trip(C.block_quantize(bits, block=block), x)
+    tolerance = max(1e-6, float(jnp.finfo(dtype).eps))
+    np.testing.assert_allclose(found.ravel(), expected, rtol=tolerance)
+
+
+@pytest.mark.parametrize(
+    ("bits", "error", "shrinkage"), [(1, 0.36, 30.12), (2, 0.12, 15.06)]
+)
+def test_block_quantize_has_its_documented_error_and_size(bits, error, shrinkage):
+    codec, x = C.block_quantize(bits), normal(512 * 200)
+    assert round(np.sum((round_trip(codec, x) - x) ** 2) / np.sum(x**2), 2) == error
+    payload = jax.tree.leaves(jax.eval_shape(codec.compress, KEY, x))
+    sent = sum(part.size * part.dtype.itemsize for part in payload)
+    assert round(x.nbytes / sent, 2) == shrinkage
+
+
+@pytest.mark.parametrize("bits", [1, 2])
+@pytest.mark.parametrize("outlier", [1e6, np.inf, np.nan])
+def test_block_quantize_keeps_an_outlier_in_its_block(outlier, bits):
+    """A block of zeros stays 0, and an entry that is not finite stays visible."""
+    codec, x = C.block_quantize(bits, block=8), normal((3, 8))
+    x[2] = 0
+    without = round_trip(codec, x)
+    x[1, 3] = outlier
+    found = round_trip(codec, x)
+    np.testing.assert_array_equal(found[0], without[0])
+    np.testing.assert_array_equal(found[2], 0)
+    assert np.isfinite(found[1, 3]) == np.isfinite(outlier)
+    assert not found[1, 3] < 1e5
+
+
+def test_block_quantize_does_not_pad_a_leaf_to_a_longer_block():
+    """A very long block means one block per leaf, and must not fill the memory."""
+    codec, x = C.block_quantize(2, block=2**30), normal(7)
+    program = jax.make_jaxpr(lambda x: codec.decompress(KEY, codec.compress(KEY, x), x))
+    results = [var for step in equations(program(x)) for var in step.outvars]
+    assert max(var.aval.size for var in results) < 100
 
 
 @pytest.mark.parametrize("impl", ["threefry2x32", "rbg"])

@@ -20,6 +20,7 @@ KEY = jax.random.key(0)
 COMPRESSORS = {
     "arc_top_k": C.arc_top_k(3, rank=1),
     "bidirectional": C.bidirectional(C.sign()),
+    "block_quantize": C.block_quantize(2, block=8),
     "cast": C.cast("bfloat16"),
     "chunked_top_k": C.chunked_top_k(2, chunk=8),
     "cosine_senders": C.cosine_top_k(2, tile=4, divided_by="senders"),

@@ -281,6 +281,7 @@ BY_NAME = {
     "local_sgd": partial(dj.local_sgd, period=2),
     "slowmo": partial(dj.slowmo, period=2),
     "diloco": partial(dj.diloco, period=2),
+    "send_less": partial(dj.send_less, ratio=30, num_steps=100),
     "sgp": partial(dj.sgp, topology=RING),
 }
 BY_NAME_ROWS = {
@@ -308,6 +309,7 @@ NEED_PARAMS = {
     "local_tracking": dj.local_tracking(RING, period=2),
     "accelerated_tracking": dj.detag(0.1, RING, rounds=4),
     "exact_phases": dj.defacto(0.1, RING),
+    "send_less": dj.send_less(0.1, ratio=30, num_steps=100),
 }
 TOP = dj.compression.top_k(ratio=2)
 # Their states hold arrays like the parameters.
@@ -315,6 +317,7 @@ COMPARED = {
     "asynchronous": dj.asynchronous(ADAM, dj.traces.uniform_delay(1, 9, num_workers=8)),
     "compressed_gossip": dj.compressed_gossip(RING, TOP, consensus_rate=0.5),
     "compressed_tracking": dj.compressed_tracking(RING, TOP, consensus_rate=0.5),
+    "drift_correction": dj.drift_correction(TOP, period=2),
     "error_feedback": dj.error_feedback(TOP),
     "error_reset": dj.error_reset(TOP),
     "gradient_differences": dj.gradient_differences(TOP),

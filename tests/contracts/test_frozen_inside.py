@@ -13,6 +13,7 @@ from tests.support.layouts import LAYOUTS
 
 C = dj.compression
 CODECS = [C.sign(), C.quantize(4), C.top_one(4), C.chunked_top_k(2, chunk=32, bits=2)]
+CODECS += [C.block_quantize(2)]
 COMPRESSORS = [*map(C.bidirectional, CODECS), *PAYLOADS]
 
 

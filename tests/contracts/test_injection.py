@@ -17,7 +17,7 @@ import pytest
 from jax import lax
 
 import decentral_jax as dj
-from tests.support.injection import FLOATS, inject
+from tests.support.injection import FLOATS, inject, injectable
 from tests.support.layouts import LAYOUTS, Shape, named
 
 # Arguments that determine the structure of the program. With `period` 2, the layout of
@@ -28,7 +28,9 @@ SHAPING = {
     "fragments": 2,
     "k": 2,
     "num_examples": 8,
+    "num_exchanges": 8,
     "num_hubs": 4,
+    "num_steps": 6,
     "num_workers": 8,
     "period": 2,
     "q": 2,
@@ -55,6 +57,11 @@ OTHERS: dict[str, Any] = {
 }
 # With a delay, each of two fragments needs two steps.
 STREAMING = {"average_parameters": {"period": 4}, "diloco": {"period": 4}}
+# Arguments that have a default in other factories, where it is tested.
+REQUIRED = {
+    name: {"exchange": dj.average_gradients()}
+    for name in ("adaptive_momentum", "measure_agreement")
+}
 # Extra arguments of `update`.
 PASSED: dict[str, Any] = {
     "ringleader": {"worker": 3},
@@ -88,14 +95,14 @@ def numbers(name):
 
 
 FACTORIES = list(_factories())
-FLOATING = [n for n in FACTORIES if any(a in FLOATS for a in numbers(n))]
-SHAPED = [(n, a) for n in FACTORIES for a in numbers(n) if a in SHAPING]
+FLOATING = [n for n in FACTORIES if injectable(n) & set(numbers(n))]
+SHAPED = [(n, a) for n in FACTORIES for a in numbers(n) if a not in injectable(n)]
 
 
 def arguments(name, which=0):
     """Values for all arguments that are numbers or have no default."""
     values = OTHERS | SHAPING | {a: pair[which] for a, pair in FLOATS.items()}
-    values |= STREAMING.get(name, {})
+    values |= STREAMING.get(name, {}) | REQUIRED.get(name, {})
     taken = inspect.signature(getattr(dj, name)).parameters
     return {a: value for a, value in values.items() if a in taken}
 
@@ -276,7 +283,7 @@ def test_numbers_that_change_from_step_to_step(name):
 @pytest.mark.parametrize(("name", "argument"), SHAPED)
 def test_numbers_that_shape_the_program_are_refused(name, argument):
     given = arguments(name)
-    static = [a for a in given if a != argument and a not in FLOATS]
+    static = [a for a in given if a != argument and a not in injectable(name)]
     inject = optax.inject_hyperparams(getattr(dj, name), static_args=static)
     tx = inject(**given)
     with pytest.raises(

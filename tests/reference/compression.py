@@ -128,6 +128,23 @@ def quantize(v, bits, uniform):
     return (2 * q / levels - 1) * scale
 
 
+def block_quantize(v, bits, block):
+    """Blockwise sign, Zheng, Huang and Kwok, NeurIPS 2019, with a second bit.
+
+    With two bits, the entries of a block whose magnitude is above its root mean square
+    form one class, and the others another. With one bit, the block is one class. Each
+    entry becomes its sign times the mean magnitude of its class; sign(0) = +1.
+    """
+    kept = np.zeros_like(v)
+    for start in range(0, len(v), block):
+        part = np.arange(start, min(start + block, len(v)))
+        large = np.abs(v[part]) > np.sqrt(np.mean(v[part] ** 2))
+        for members in [part] if bits == 1 else [part[large], part[~large]]:
+            if len(members):
+                kept[members] = sign(v[members])
+    return kept
+
+
 def cast_bfloat16(v):
     """Rounds to the nearest bfloat16, ties to even."""
     return v.astype(ml_dtypes.bfloat16).astype(np.float64)

@@ -83,6 +83,13 @@ ROWS = {
     "bits 0": (lambda: C.quantize(0), "ValueError: bits | 0"),
     "bits 9": (lambda: C.quantize(9), "ValueError: bits | 9 | cast"),
     "bits 2.5": (lambda: C.quantize(2.5), "TypeError: bits | 2.5"),
+    "blocks of 0 bits": (lambda: C.block_quantize(0), "ValueError: bits | 0 | >= 1"),
+    "blocks of 3 bits": (
+        lambda: C.block_quantize(3),
+        r"ValueError: bits | 1 or 2 | got 3 | quantize\(bits\)",
+    ),
+    "blocks of 1.5 bits": (lambda: C.block_quantize(1.5), "TypeError: bits | 1.5"),
+    "block 0": (lambda: C.block_quantize(2, block=0), "ValueError: block | 0 | >= 1"),
     "rank 0": (lambda: C.low_rank(0), "ValueError: rank | 0"),
     "sketch of rank 0": (lambda: C.arc_top_k(5, rank=0), "ValueError: rank | 0"),
     "ratio 0.2 of rows": (lambda: C.arc_top_k(0.2), "ValueError: ratio | 0.2 | 5"),

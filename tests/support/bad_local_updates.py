@@ -227,7 +227,85 @@ ROWS |= {
         "TypeError: axis_name | 'a' | string",
     ),
 }
+
+
+def send_less(**changed):
+    """Returns a call that builds `send_less` with some valid arguments replaced."""
+    return partial(dj.send_less, 0.1, **{"ratio": 30, "num_steps": 100, **changed})
+
+
+def given(tx, **extra_args):
+    """Returns a call that traces `update` with extra arguments."""
+    x = jax.ShapeDtypeStruct((4, 3), jnp.float32)
+    return lambda: jax.eval_shape(
+        nested_vmap(lambda x: tx.update(x, tx.init(x), x, **extra_args), 4), x
+    )
+
+
+MEAN = dj.average_gradients()
+SIGN = dj.compression.sign()
+ROWS |= {
+    "send_less, ratio 0.5": (send_less(ratio=0.5), "ValueError: ratio | 0.5"),
+    "send_less, ratio inf": (send_less(ratio=np.inf), "ValueError: ratio | inf"),
+    "send_less, ratio nan": (send_less(ratio=np.nan), "ValueError: ratio | nan"),
+    "send_less, ratio a string": (send_less(ratio="30"), "TypeError: ratio | '30'"),
+    "send_less, no steps": (send_less(num_steps=0), "ValueError: num_steps | 0 | >= 1"),
+    "send_less, 1e4 steps": (send_less(num_steps=1e4), "TypeError: num_steps | 10000"),
+    "send_less, different_data a word": (
+        send_less(different_data="no"),
+        "TypeError: different_data | 'no' | True or False",
+    ),
+    "send_less without an exchange": (
+        updated(send_less(ratio=200, num_steps=10), {"workers": 4}),
+        "ValueError: ratio=200 | 14 steps | num_steps=10 | at most 150",
+    ),
+    "send_less with missing workers": (
+        given(send_less()(), active=True),
+        "ValueError: active | average_parameters with exchange",
+    ),
+    "send_less with weights of different data": (
+        given(send_less(different_data=True)(), worker_weight=2.0),
+        "ValueError: worker_weight | drift_correction",
+    ),
+    "adaptive momentum 1": (
+        lambda: dj.adaptive_momentum(MEAN, momentum=1.0),
+        "ValueError: momentum | 1.0",
+    ),
+    "adaptive momentum without exchanges": (
+        lambda: dj.adaptive_momentum(MEAN, num_exchanges=0),
+        "ValueError: num_exchanges | 0 | >= 1",
+    ),
+    "adaptive momentum of a compressor": (
+        lambda: dj.adaptive_momentum(SIGN),
+        "TypeError: exchange | Sign | error_feedback",
+    ),
+    "agreement of a constructor": (
+        lambda: dj.measure_agreement(dj.average_gradients),
+        "TypeError: exchange | function average_gradients",
+    ),
+    "agreement's axis": (
+        lambda: dj.measure_agreement(MEAN, axis_name=["a"]),
+        "TypeError: axis_name | 'a' | string",
+    ),
+    "drift correction, not called": (
+        lambda: dj.drift_correction(dj.compression.sign, period=2),
+        "TypeError: compressor | function sign | call",
+    ),
+    "drift correction, period 0": (
+        lambda: dj.drift_correction(SIGN, period=0),
+        "ValueError: period | 0",
+    ),
+    "drift correction, strength 2": (
+        lambda: dj.drift_correction(SIGN, period=2, strength=2.0),
+        "ValueError: strength | 2.0",
+    ),
+    "drift correction, seed -1": (
+        lambda: dj.drift_correction(SIGN, period=2, seed=-1),
+        "ValueError: seed | -1 | >= 0",
+    ),
+}
 TRANSFORMATIONS = {
+    "adaptive_momentum": (dj.adaptive_momentum(MEAN), {"workers": 4}),
     "average_parameters": (dj.average_parameters(period=2), {"workers": 4}),
     "multi_level": (dj.multi_level(RING, tau=2, q=3), HUBS),
     "push_sum": (dj.push_sum(RING), {"workers": 4}),

@@ -90,5 +90,9 @@ KINDS = {
             v, c.bits, uniform if c.stochastic else 0.5
         ),
     ),
+    library.BlockQuantize: (
+        _no_draw,
+        lambda c, v, _: compression.block_quantize(v, c.bits, c.block),
+    ),
     library.Identity: (_no_draw, lambda compressor, v, _: v),
 }

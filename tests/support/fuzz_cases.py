@@ -21,6 +21,7 @@ from tests.reference import (
     compression,
     gossip,
     local_updates,
+    send_less,
     tracking,
 )
 from tests.support import registry
@@ -286,6 +287,13 @@ def _diloco(g, x, s, period, outer_rate, outer_momentum):
     )
 
 
+def _send_less(g, x, s, ratio, num_steps, different_data, momentum):
+    return send_less.send_less(
+        *(g, x, s.n, RATE, STEPS, ratio, num_steps, different_data, s.sizes),
+        momentum=momentum or 0.0,
+    ).params
+
+
 def _shares(s):
     table = np.random.default_rng(s.seed).uniform(0.5, 1.5, (s.hubs, s.n // s.hubs))
     return table / table.sum()
@@ -452,6 +460,16 @@ ALGORITHMS = {
         dtypes=ADAPTIVE,
         units=64,  # Small second moments magnify rounding.
         optimizer=optax.adamw,
+    ),
+    "send_less": Algorithm(
+        {
+            "ratio": only(20, 35, 1),
+            "num_steps": only(8, 100),
+            "different_data": st.booleans(),
+            "momentum": MOMENTUM,
+        },
+        _send_less,
+        has_choices=True,
     ),
     "mll_sgd": Algorithm(
         HUB_OPTIONS | {"rates": only(0.5, 1.0), "seed": only(0, 5)},

@@ -29,6 +29,13 @@ FLOATS = {
     "weight": (0.5, 0.25),
     "weight_decay": (0.125, 0.25),
 }
+# Numbers of `FLOATS` that determine the structure of one factory's program.
+STATIC = {"send_less": {"ratio"}}
+
+
+def injectable(name: str) -> set[str]:
+    """Returns the names of the arguments that may be arrays in a factory."""
+    return FLOATS.keys() - STATIC.get(name, set())
 
 
 def inject(
@@ -39,5 +46,5 @@ def inject(
     These include positional arguments, such as a rate.
     """
     names = list(inspect.signature(build).parameters)
-    static = set(names[len(args) :]) - FLOATS.keys()
+    static = set(names[len(args) :]) - injectable(build.__name__)
     return optax.inject_hyperparams(build, static_args=static)(*args, **arguments)

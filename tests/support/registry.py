@@ -19,9 +19,10 @@ from tests.reference import (
     compression,
     gossip,
     local_updates,
+    send_less,
     tracking,
 )
-from tests.support.dense_compressors import dense
+from tests.support.dense_compressors import LEAVES, dense
 from tests.support.layouts import Shape
 
 RING = dj.topology.ring(8)
@@ -426,6 +427,31 @@ def _diloco(period, fragments, topology=None, **streaming):
     )
 
 
+# Bytes of an exchange of `send_less`: twice a part of two bit planes and two magnitudes
+# to seven workers, and an all-reduce of two numbers.
+TWO_BITS = 2 * 7 * (2 + 2 * 4)
+AGREEMENT = 2 * 7 / 8 * (2 * 4)
+
+
+def _send_less(ratio, num_steps, different_data, momentum, **fields):
+    """The momentum fades out before a trajectory ends."""
+    return _algorithm(
+        dj.send_less,
+        lambda g, x, lr, steps: (
+            send_less.send_less(
+                *(g, x, 8, lr, steps, ratio, num_steps, different_data, LEAVES),
+                momentum=momentum or 0.0,
+            ).params
+        ),
+        local=momentum_sgd(momentum),
+        joins_leaves=True,
+        ratio=ratio,
+        num_steps=num_steps,
+        different_data=different_data,
+        **fields,
+    )
+
+
 def _mll(shape, hubs, shares, rates, tau, q):
     """Hubs and workers. The active workers are drawn as in the library."""
     sizes = tuple(shape.values())
@@ -725,6 +751,16 @@ ALGORITHMS = {
     "diloco_streaming": _diloco(7, 2, delay=2, blend=0.25),
     "noloco": _diloco(3, 1, dj.topology.random_matching(8, 4)),
     "noloco_streaming": _diloco(7, 2, dj.topology.random_matching(8, 4), delay=2),
+    "send_less": _send_less(40, 22, False, 0.5, sent=(0, 0, TWO_BITS + AGREEMENT)),
+    "send_less_different_data": _send_less(
+        30, 22, True, None, sent=(0, 0, 0, 2 * TWO_BITS + AGREEMENT)
+    ),
+    # With a period of 5, the correction has the strength 0.89, and some drift remains.
+    "send_less_weak_correction": _send_less(
+        *(35, 22, True, None),
+        finds_optimum=False,
+        sent=(0, 0, 0, 0, 2 * TWO_BITS + AGREEMENT),
+    ),
     "mll_sgd": _mll({"hub": 4, "worker": 2}, dj.topology.path(4), None, 0.7, 2, 3),
     "mll_sgd_uneven": _mll(
         *({"hub": 4, "worker": 2}, dj.topology.ring(4), UNEVEN),
@@ -769,6 +805,7 @@ VARIANTS = (
     "diloco_streaming",
     "k_gt_one_peer",
     "noloco_streaming",
+    "send_less_weak_correction",
     "hl_sgd_uneven",
     "apam_delayed",
     "qg_dsgdm_schedule",

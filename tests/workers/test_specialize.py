@@ -43,7 +43,12 @@ def conditionals(lowered):
 
 @pytest.mark.parametrize(
     ("name", "num_devices"),
-    [*((name, 8) for name in NAMES), ("detagm_phase_end", 2), ("diloco_fragments", 1)],
+    [
+        *((name, 8) for name in NAMES),
+        ("detagm_phase_end", 2),
+        ("diloco_fragments", 1),
+        ("send_less_different_data", 2),
+    ],
 )
 def test_single_steps_equal_the_reference(name, num_devices, x64):
     algorithm = ALGORITHMS[name]

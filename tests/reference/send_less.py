@@ -1,0 +1,138 @@
+"""The rule of `send_less`, written from its documentation: it has no paper."""
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+
+from .basics import gradients, rate, same_start
+from .compression import block_quantize
+
+
+class SendLessRun(NamedTuple):
+    """Trajectories of `send_less`, before each iteration and after the last."""
+
+    params: np.ndarray  # x_i, shape=(steps + 1, n, d)
+    agreement: np.ndarray  # of the last exchange, shape=(steps + 1,)
+    residual: np.ndarray  # of the last exchange, shape=(steps + 1,)
+
+
+def two_bits(v):
+    """The compressor of `send_less`, in both directions."""
+    return block_quantize(v, 2, 512)
+
+
+def bidirectional(P, messages, compress):
+    """One exchange of DoubleSqueeze, Tang et al., ICML 2019, with a server per part.
+
+    Worker k serves part k of each message, which is filled with zeros to n equal parts.
+    Its own part reaches it uncompressed.
+
+    Args:
+      P: the workers' vectors, [n, d].
+      messages: the indices of each group of entries that is divided into parts.
+      compress: v -> C(v), the compression by workers and by servers.
+
+    Returns:
+      The result, [d], and the errors E, [n, d], with mean_i (P_i - E_i) = result. A
+      server's error counts n times, since the next mean divides it by n.
+    """
+    n = len(P)
+    result, E = np.zeros_like(P[0]), np.zeros_like(P)
+    for message in messages:
+        size = math.ceil(len(message) / n)
+        V = np.pad(P[:, message], ((0, 0), (0, n * size - len(message))))
+        mean, errors = np.zeros(n * size), np.zeros_like(V)
+        for k in range(n):
+            part = slice(k * size, (k + 1) * size)
+            sent = [V[i, part] if i == k else compress(V[i, part]) for i in range(n)]
+            mean[part] = compress(np.mean(sent, axis=0))
+            errors[:, part] = V[:, part] - sent
+            errors[k, part] = n * (np.mean(sent, axis=0) - mean[part])
+        result[message] = mean[: len(message)]
+        E[:, message] = errors[:, : len(message)]
+    return result, E
+
+
+def perpendicular(v, x, leaves):
+    """v without the part that is parallel to x, in each leaf of the given sizes."""
+    ends = np.cumsum(leaves)[:-1]
+    pairs = zip(np.split(v, ends), np.split(x, ends), strict=True)
+    return np.concatenate([a - b * (a @ b) / ((b @ b) or 1) for a, b in pairs])
+
+
+def send_less(
+    grad_fn,
+    x0,
+    n,
+    learning_rate,
+    steps,
+    ratio,
+    num_steps,
+    different_data,
+    leaves,
+    messages=None,
+    momentum=0.0,
+):
+    """Local SGD with two-bit exchanges, adaptive momentum, and drift correction.
+
+    Every H steps, with the changes d_i = x_i - z since the common model z:
+    d, e_i = bidirectional(d_i + e_i); rho = |d|^2 / mean_i |d_i|^2 within [1/n, 1];
+    m <- beta m + (1 - beta) (1 / rho - 1) d_perp; x_i <- z <- z + d + phi m, where
+    phi = min(1, (1 - beta) r / 2), and r exchanges remain after this one.
+
+    With different data, the optimizer gets (g_i - c_i) / n instead of g_i / sqrt(n),
+    and every H steps, c_i <- kappa (c_i + C(h_i) - mean_j C(h_j)), where h_i is the
+    mean of g_i - c_i over the period.
+
+    Args:
+      grad_fn: (t, i, x) -> worker i's stochastic gradient of iteration t at x.
+      x0: common start, [d].
+      n: number of workers.
+      learning_rate: gamma, a float or a callable of t.
+      steps: number of iterations.
+      ratio: how many times fewer bytes to send than an all-reduce in float32.
+      num_steps: the iteration toward which the momentum fades.
+      different_data: whether to correct the drift.
+      leaves: sizes of the leaves that make up a vector.
+      messages: as in `bidirectional`. None joins all leaves.
+      momentum: of each worker's SGD.
+
+    Returns:
+      A SendLessRun.
+    """
+    period = math.ceil(ratio * (2 if different_data else 1) / 15.06)
+    beta = max(0.9, 1 - period / 120)
+    strength = min(1, 2 / math.sqrt(period))
+    divisor = n if different_data else math.sqrt(n)
+    messages = messages or [np.arange(len(x0))]
+
+    z = np.array(x0, np.float64)
+    m = np.zeros_like(z)
+    X = same_start(z, n)
+    M, E, corrections, returned = (np.zeros_like(X) for _ in range(4))
+    agreement = residual = 0.0
+    run = [(X, agreement, residual)]
+    for t in range(steps):
+        G = gradients(grad_fn, t, X) - corrections
+        returned = returned + G
+        M = momentum * M + G / divisor
+        X = X - rate(learning_rate, t) * M
+        if (t + 1) % period == 0:
+            if different_data:
+                mean, errors = bidirectional(returned / period, messages, two_bits)
+                sent = returned / period - errors
+                corrections = strength * (corrections + sent - mean)
+                returned = np.zeros_like(X)
+            # Workers exchange z - x_i. The sign matters, since sign(0) = +1.
+            D = z - X
+            d, E = bidirectional(D + E, messages, two_bits)
+            agreement = n * (d @ d) / (np.sum(D**2) or np.inf)
+            residual = math.sqrt(np.sum(E**2) / (np.sum(D**2) or np.inf))
+            gain = 1 / np.clip(agreement, 1 / n, 1) - 1
+            m = beta * m + (1 - beta) * gain * perpendicular(d, z, leaves)
+            remaining = max(0, num_steps // period - (t + 1) // period)
+            z = z - d - min(1, (1 - beta) * remaining / 2) * m
+            X = same_start(z, n)
+        run.append((X, agreement, residual))
+    return SendLessRun(*map(np.array, zip(*run, strict=True)))

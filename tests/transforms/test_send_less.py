@@ -1,0 +1,446 @@
+"""`send_less`, and its parts: adaptive momentum, agreement, and drift correction."""
+
+import functools
+import math
+import re
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+from jax import lax
+from jax.sharding import PartitionSpec as P
+
+import decentral_jax as dj
+from tests.reference import send_less as reference
+from tests.support.compressors import assert_rows_bitwise_equal, normal
+from tests.support.layouts import LAYOUTS
+
+C = dj.compression
+N = 4
+MEAN = dj.average_gradients()
+
+close = functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-6)
+
+
+def outputs(tx, inputs, params):
+    """Returns the results of `update` for inputs [workers, steps, ...], and the states.
+
+    The parameters stay as they are.
+    """
+
+    def worker(inputs):
+        def step(state, updates):
+            updates, state = tx.update(updates, state, params)
+            return state, (updates, state)
+
+        return lax.scan(step, tx.init(params), inputs)[1]
+
+    num_workers = len(jax.tree.leaves(inputs)[0])
+    return jax.device_get(LAYOUTS["vmap"](worker, num_workers)(inputs))
+
+
+def train(tx, params, gradient, data, steps, layout="vmap", **extra_args):
+    """Returns parameters and diagnostics after each step, [N, steps, ...].
+
+    `gradient(t, params, data)` gets one worker's row of `data`.
+    """
+
+    def worker(data, extra_args):
+        def step(carry, t):
+            params, state = carry
+            grads = gradient(t, params, data)
+            updates, state = tx.update(grads, state, params, **extra_args)
+            params = optax.apply_updates(params, updates)
+            return (params, state), (params, dj.diagnostics(state))
+
+        return lax.scan(step, (params, tx.init(params)), jnp.arange(steps))[1]
+
+    return jax.device_get(LAYOUTS[layout](worker, N)(data, extra_args))
+
+
+# send_less
+
+
+def gpt2(dtype):
+    """Returns the shapes of GPT-2's 124 million parameters."""
+    width = 768
+    norm = [(width,), (width,)]
+    dense = [(width, 3 * width), (width, width), (width, 4 * width), (4 * width, width)]
+    layer = [*norm, *norm, *dense, *(shape[1:] for shape in dense)]
+    shapes = [(50257, width), (1024, width), *12 * layer, *norm]
+    return [jax.ShapeDtypeStruct(shape, dtype) for shape in shapes]
+
+
+def saving(params, num_workers, **options):
+    """Returns how many times fewer bytes than an all-reduce go out, and the period."""
+    whole, less = (
+        dj.communication_costs(tx, params, axis_sizes={"workers": num_workers})
+        for tx in (dj.all_reduce_sgd(0.1), dj.send_less(0.1, num_steps=9999, **options))
+    )
+    assert less.is_exact
+    return whole.bytes_per_step / less.bytes_per_step, less.period
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ratio", "dtype", "different_data", "num_workers"),
+    [
+        (30, "float32", False, 16),
+        (30, "float32", True, 8),
+        (30, "bfloat16", False, 4),
+        (200, "float32", False, 8),
+        (200, "bfloat16", True, 16),
+        (1000, "float32", True, 4),
+        (1000, "bfloat16", False, 8),
+    ],
+)
+def test_gpt2_saves_the_ratio(ratio, dtype, different_data, num_workers):
+    found, _ = saving(
+        gpt2(dtype), num_workers, ratio=ratio, different_data=different_data
+    )
+    assert ratio <= found <= 1.1 * ratio
+
+
+@pytest.mark.parametrize("different_data", [False, True])
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.parametrize("ratio", [30, 200, 1000])
+def test_the_period_is_the_shortest_that_saves_the_ratio(ratio, dtype, different_data):
+    """The period assumes float32 gradients. In bfloat16, corrections are 3% smaller."""
+    params = jax.ShapeDtypeStruct((50257, 768), dtype)
+    found, period = saving(params, 8, ratio=ratio, different_data=different_data)
+    spare = 1.015 if different_data and dtype == "bfloat16" else 1
+    assert found * (period - 1) / period / spare < ratio <= found
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.parametrize(("different_data", "copies"), [(False, 3), (True, 5)])
+def test_copies_in_the_state(different_data, copies, dtype):
+    tx = dj.send_less(0.1, ratio=200, num_steps=1000, different_data=different_data)
+    state = jax.eval_shape(tx.init, jax.ShapeDtypeStruct((30, 7), dtype))
+    arrays = [(x.shape, x.dtype) for x in jax.tree.leaves(state) if x.ndim]
+    assert arrays == [((30, 7), jnp.float32)] * copies
+
+
+@pytest.mark.parametrize(("different_data", "divisor"), [(False, 2), (True, 4)])
+def test_the_schedule_counts_steps(different_data, divisor):
+    """Equal gradients leave nothing to compress, to correct, or to lengthen."""
+    schedule = optax.linear_schedule(1.0, 0.1, 12)
+    tx = dj.send_less(
+        optax.sgd(schedule), ratio=30, num_steps=12, different_data=different_data
+    )
+    path, _ = train(tx, jnp.zeros(8), lambda t, x, g: g, np.ones((N, 8), "f4"), 12)
+    close(path[0, :, 0], -np.cumsum(schedule(np.arange(12.0))) / divisor)
+
+
+@pytest.mark.parametrize("different_data", [False, True])
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_a_run_without_an_exchange_is_refused_with_a_remedy(dtype, different_data):
+    """At multiples of 17 steps, the largest ratio is a whole number."""
+    params = jnp.zeros(3, dtype)
+    for num_steps in (1, 10, *range(17, 400, 17)):
+        make = functools.partial(
+            dj.send_less, 0.1, num_steps=num_steps, different_data=different_data
+        )
+        with pytest.raises(ValueError, match=f"num_steps={num_steps}") as error:
+            make(ratio=10_000).init(params)
+        needed, largest = re.findall(r"(?:needs|at most) (\d+)", str(error.value))
+        make(ratio=10_000, num_steps=int(needed)).init(params)
+        make(ratio=int(largest)).init(params)
+        with pytest.raises(ValueError, match="train longer"):
+            make(ratio=int(largest) + 1).init(params)
+
+
+@pytest.mark.slow
+def test_only_different_data_takes_adam_to_the_optimum():
+    """Each worker's Adam hides how much its own loss curves."""
+    steps, rng = 2000, np.random.default_rng(0)
+    curvatures = np.float32(np.exp(rng.normal(size=(N, 64))))
+    optima = normal((N, 64), seed=1)
+    optimum = np.average(optima, 0, curvatures)
+
+    def distance(different_data):
+        adam = optax.adam(optax.cosine_decay_schedule(0.03, steps))
+        tx = dj.send_less(
+            adam, ratio=30, num_steps=steps, different_data=different_data
+        )
+        path, _ = train(
+            *(tx, jnp.zeros(64), lambda t, x, data: data[0] * (x - data[1])),
+            *((curvatures, optima), steps),
+        )
+        return np.abs(path[:, -1] - optimum).max()
+
+    with jax.numpy_dtype_promotion("standard"):
+        assert distance(True) < 1e-4
+        assert distance(False) > 0.3
+
+
+# The first leaf is divided by itself, and the others are joined. A worker's parts have
+# 4,501 and 1,177 entries: several blocks, of which the last is shorter.
+SHAPES = [(47, 383), (4700,), (5,)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ratio", "different_data", "num_steps", "steps", "layout"),
+    [
+        (15, False, 24, 26, "vmap"),  # the momentum is full, fades, and stays off
+        (190, False, 52, 40, "folded_2"),  # a period of 13, whose momentum is 0.9
+        (30, True, 12, 13, "folded_2"),
+        (50, True, 700, 22, "vmap"),  # a correction of strength 0.76
+    ],
+)
+def test_equals_reference_where_two_bits_lose_something(
+    ratio, different_data, num_steps, steps, layout, x64
+):
+    sizes = [math.prod(shape) for shape in SHAPES]
+    ends, rng = np.cumsum(sizes), np.random.default_rng(0)
+    start, optima = rng.normal(size=ends[-1]), rng.normal(size=(N, ends[-1]))
+    noise = 3 * rng.normal(size=(N, steps, ends[-1]))
+
+    def leaves(x):
+        parts = zip(jnp.split(x, ends[:-1]), SHAPES, strict=True)
+        return [part.reshape(shape) for part, shape in parts]
+
+    def gradient(t, params, data):
+        return optax.tree.sub(params, leaves(data[0] - data[1][t]))
+
+    tx = dj.send_less(
+        optax.sgd(0.05, momentum=0.5),
+        ratio=ratio,
+        num_steps=num_steps,
+        different_data=different_data,
+    )
+    path, numbers = train(tx, leaves(start), gradient, (optima, noise), steps, layout)
+    expected = reference.send_less(
+        lambda t, i, x: x - optima[i] + noise[i, t],
+        *(start, N, 0.05, steps, ratio, num_steps, different_data, sizes),
+        messages=np.split(np.arange(ends[-1]), ends[:1]),
+        momentum=0.5,
+    )
+    assert expected.residual[-1] > 0.2
+    path = np.concatenate([x.reshape(N, steps, -1) for x in path], -1)
+    exact = functools.partial(np.testing.assert_allclose, rtol=0, atol=1e-12)
+    exact(path.swapaxes(0, 1), expected.params[1:])
+    for name, found in numbers.items():
+        assert_rows_bitwise_equal(found)
+        exact(found[0], getattr(expected, name)[1:])
+
+
+def test_the_momentum_remembers_ten_exchanges_of_a_long_period():
+    """With a period above 120, 1 - H / 120 would be negative."""
+    steps, optima = 3 * 133, normal((N, 8))
+    tx = dj.send_less(0.01, ratio=2000, num_steps=10 * steps)
+    path, _ = train(tx, jnp.ones(8), lambda t, x, optimum: x - optimum, optima, steps)
+    expected = reference.send_less(
+        *(lambda t, i, x: x - optima[i], np.ones(8), N, 0.01, steps),
+        *(2000, 10 * steps, False, [8]),
+    )
+    close(path[0, -1], expected.params[-1, 0], atol=1e-5)
+
+
+def test_weights_of_workers_count():
+    """After the momentum has faded, an exchange is the weighted mean."""
+    tx = dj.send_less(2.0, ratio=15, num_steps=1)
+    grads, weights = normal((N, 8)), np.float32([1, 2, 5, 0])
+    path, _ = train(
+        tx, jnp.zeros(8), lambda t, x, g: g, grads, 1, worker_weight=weights
+    )
+    close(path[0, 0], -np.average(grads, 0, weights))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("different_data", "devices"), [(False, 8), (True, 4)])
+def test_with_inner_axes_the_agreement_is_that_of_whole_arrays(different_data, devices):
+    """Parts of two entries lose nothing, and momentum from 0 has no parallel part."""
+    workers = dj.Workers(N, inner={"fsdp": 2}, devices=jax.devices()[:devices])
+    specs = P("fsdp")
+    tx = dj.send_less(0.1, ratio=7, num_steps=50, different_data=different_data)
+    grads = [normal((N, 2, 2)), normal((N, 4), seed=1)]
+
+    def step(tx, grads):
+        params = optax.tree.zeros_like(grads)
+        updates, state = tx.update(grads, tx.init(params), params)
+        return updates, dj.diagnostics(state)
+
+    sharded = workers.spmd(functools.partial(step, dj.sharded(tx, specs)))
+    found = workers.gather(sharded(workers.shard(grads, specs=specs)))
+    jax.tree.map(close, found, LAYOUTS["vmap"](functools.partial(step, tx), N)(grads))
+
+
+@pytest.mark.parametrize("name", ["clipping", "a mean over the workers"])
+def test_with_inner_axes_other_norms_of_several_arrays_stay_refused(name):
+    """Only a sum over a worker's devices makes a norm equal on them."""
+
+    def divide(grads, params):
+        norm = lax.psum(optax.tree.norm(grads), "workers")
+        return jax.tree.map(lambda g: g / norm, grads)
+
+    local = (
+        optax.clip_by_global_norm(1) if name == "clipping" else optax.stateless(divide)
+    )
+    workers, specs = dj.Workers(N, inner={"fsdp": 2}), P("fsdp")
+    tx = dj.sharded(dj.send_less(local, ratio=30, num_steps=50), specs)
+    step = workers.spmd(lambda x: tx.update(x, tx.init(x), x)[0])
+    with pytest.raises(ValueError, match="one norm of several arrays"):
+        step.eval_shape(workers.replicate([np.ones(4, "f4")] * 2, specs=specs))
+
+
+@pytest.mark.parametrize("name", ["send_less", "adaptive_momentum"])
+def test_with_inner_axes_devices_share_all_arrays_or_none(name):
+    """The agreement would count a shared array once per device."""
+    exchange = dj.adaptive_momentum(MEAN)
+    tx = {
+        "send_less": dj.send_less(0.1, ratio=30, num_steps=50),
+        "adaptive_momentum": dj.average_parameters(period=2, exchange=exchange),
+    }[name]
+    workers = dj.Workers(N, inner={"fsdp": 2})
+    # Too large for `bidirectional` to join them, which it would refuse by itself.
+    params, specs = [np.ones((256, 256), "f4")] * 2, [P("fsdp"), None]
+    tx = dj.sharded(tx, specs)
+    step = workers.spmd(lambda x: tx.update(x, tx.init(x), x)[0])
+    with pytest.raises(ValueError, match=r"all arrays together.*optax\.partition"):
+        step.eval_shape(workers.replicate(params, specs=specs))
+
+
+# adaptive_momentum
+
+# Parameters, and changes at a right angle to them, of which only one worker has any.
+ALONG, ACROSS = jnp.array([3.0, 0.0]), np.float32([0, 1])
+
+
+def of_one_worker(change, steps):
+    """Returns changes [N, steps, ...] with the mean `change` and agreement 1 / N."""
+    changes = np.zeros((N, steps, *change.shape), np.float32)
+    changes[0] = N * change
+    return changes
+
+
+def test_agreeing_workers_average_plainly():
+    changes = np.tile(normal((5, 2)), (N, 1, 1))
+    close(outputs(dj.adaptive_momentum(MEAN), changes, ALONG)[0], changes)
+
+
+@pytest.mark.parametrize("params", [ALONG, 0 * ALONG], ids=["nonzero", "zero"])
+def test_a_lasting_change_is_slowly_divided_by_the_agreement(params):
+    tx = dj.adaptive_momentum(MEAN, momentum=0.75)
+    found, _ = outputs(tx, of_one_worker(ACROSS, 40), params)
+    close(found[0], np.outer(N - (N - 1) * 0.75 ** np.arange(1, 41), ACROSS))
+
+
+def test_opposed_workers_count_as_independent():
+    """Without the lower limit, a mean near 0 would be multiplied without bound."""
+    changes = np.float32([10, -10, 10, -6])[:, None, None] * ACROSS
+    found, _ = outputs(dj.adaptive_momentum(MEAN, momentum=0.0), changes, ALONG)
+    close(found[0, 0], N * ACROSS)
+
+
+def test_weight_decay_is_not_multiplied():
+    """Leaves may decay at different rates."""
+    params = {"kernel": ALONG, "bias": ALONG}
+    decays = {"kernel": -0.1 * np.asarray(ALONG), "bias": -0.5 * np.asarray(ALONG)}
+    changes = {name: of_one_worker(x + ACROSS, 1) for name, x in decays.items()}
+    found, _ = outputs(dj.adaptive_momentum(MEAN, momentum=0.0), changes, params)
+    for name, decay in decays.items():
+        close(found[name][0, 0], decay + N * ACROSS)
+
+
+def test_the_momentum_fades_out_and_stays_off():
+    tx = dj.adaptive_momentum(MEAN, momentum=0.5, num_exchanges=7)
+    found, _ = outputs(tx, of_one_worker(ACROSS, 10), ALONG)
+    fade = np.array([1, 1, 1, 0.75, 0.5, 0.25, 0, 0, 0, 0])
+    close(found[0, :, 1], 1 + fade * (N - 1) * (1 - 0.5 ** np.arange(1, 11)))
+
+
+def test_zero_changes_move_nothing():
+    tx = dj.adaptive_momentum(dj.error_feedback(C.block_quantize(2)))
+    found, states = outputs(tx, np.zeros((N, 3, 2), "f4"), ALONG)
+    for x in (found, states.momentum, *dj.diagnostics(states).values()):
+        np.testing.assert_array_equal(x, 0)
+
+
+# measure_agreement and diagnostics
+
+
+@pytest.mark.parametrize("num_workers", [2, 8])
+def test_agreement_of_noise_and_of_equal_changes(num_workers):
+    changes = normal((num_workers, 2, 20_000))
+    changes[:, 1] = changes[0, 1]
+    found, states = outputs(dj.measure_agreement(MEAN), changes, changes[0, 0])
+    close(found[0], changes.mean(0))
+    numbers = dj.diagnostics(states)
+    close(numbers["agreement"][:, 0], 1 / num_workers, rtol=0.03)
+    close(numbers["agreement"][:, 1], 1)
+    np.testing.assert_array_equal(numbers["residual"], 0)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float16"])
+def test_the_residual_is_what_compression_holds_back(dtype):
+    """The squares of these changes exceed the range of float16."""
+    tx = dj.measure_agreement(dj.error_feedback(C.top_k(k=1)))
+    changes = jnp.tile(jnp.array([300, 400], dtype), (N, 1, 1))
+    numbers = dj.diagnostics(outputs(tx, changes, changes[0, 0])[1])
+    close(numbers["residual"], 3 / 5)
+    close(numbers["agreement"], (4 / 5) ** 2)
+
+
+def test_diagnostics_of_an_nnx_optimizer_inside_and_outside_a_step():
+    model = nnx.Linear(2, 4, use_bias=False, rngs=nnx.Rngs(0))
+    tx = dj.send_less(0.1, ratio=30, num_steps=10)
+    workers = dj.Workers(N, devices=jax.devices()[:2])
+    model, optimizer = workers.replicate(
+        (model, nnx.Optimizer(model, tx, wrt=nnx.Param))
+    )
+
+    @workers.spmd
+    def step(model, optimizer, x):
+        optimizer.update(model, nnx.grad(lambda model: model(x).sum())(model))
+        return dj.diagnostics(optimizer.opt_state)
+
+    # Only one worker moves, and the second step is the first exchange.
+    inputs = workers.shard(of_one_worker(ACROSS, 1))
+    for agreement in (0, 1 / N):
+        inside = step(model, optimizer, inputs)
+        outside = dj.diagnostics(optimizer.opt_state)
+        assert all(isinstance(x, jax.Array) for x in outside.values())
+        jax.tree.map(np.testing.assert_array_equal, inside, outside)
+        close(outside["agreement"], np.full(N, agreement))
+
+
+def test_diagnostics_need_exactly_one_measured_exchange():
+    params = jnp.zeros((2, 3))
+    with pytest.raises(ValueError, match=r"dj\.send_less.*optimizer\.opt_state"):
+        dj.diagnostics(dj.diloco(0.1, period=2).init(params))
+    tx = dj.diloco(0.1, period=2, fragments=2, exchange=dj.measure_agreement(MEAN))
+    state = tx.init(params)
+    with pytest.raises(ValueError, match=r"got 2.*fragments.*part of the state"):
+        dj.diagnostics(state)
+    assert dj.diagnostics(state[-1].outer[0]) == {"agreement": 0, "residual": 0}
+
+
+# drift_correction
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.parametrize(
+    "compressor",
+    [C.bidirectional(C.block_quantize(2, block=8)), C.top_k(4), C.random_block(2)],
+    ids=str,
+)
+def test_the_sum_of_the_corrections_stays_0(compressor, dtype):
+    grads = jnp.asarray(normal((N, 1, 50)) + normal((N, 60, 50), seed=1), dtype)
+    tx = dj.drift_correction(compressor, period=3)
+    corrections = outputs(tx, grads, grads[0, 0])[1].correction
+    assert np.abs(corrections).max() > 1
+    close(corrections.sum(0), 0, atol=1e-5)
+
+
+@pytest.mark.parametrize("strength", [0.0, 0.5, 1.0])
+def test_a_correction_removes_its_share_of_a_lasting_difference(strength):
+    grads = np.tile(normal((N, 1, 5)), (1, 9, 1))
+    tx = dj.drift_correction(C.identity(), period=3, strength=strength)
+    found, _ = outputs(tx, grads, grads[0, 0])
+    close(found[:, :3], grads[:, :3])
+    close(found[:, 3:], (grads - strength * (grads - grads.mean(0)))[:, 3:])
