@@ -1,6 +1,7 @@
 """One call that sends fewer bytes, and chooses its settings itself."""
 
 import math
+import statistics
 
 import jax
 import jax.numpy as jnp
@@ -36,7 +37,7 @@ def send_less(
     optimizer: OptimizerLike,
     *,
     ratio: float,
-    num_steps: int,
+    num_steps: int | None,
     different_data: bool = False,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
@@ -76,7 +77,7 @@ def send_less(
         period up may save more; below about 20,000 parameters per worker, padding may
         save a little less.
       num_steps: Number of calls of `update` in the whole run. Later steps average
-        without momentum.
+        without momentum. None, for a run of unknown length, never fades it out.
       different_data: Whether the workers' data differ, such as in classes, languages,
         or sources. False is for random parts of one data set.
       axis_name: Name of the worker axis.
@@ -92,7 +93,8 @@ def send_less(
     """
     check_static("ratio", ratio, "a Python number")
     ratio = check_interval("ratio", ratio, 1.0, math.inf, closed="left")
-    num_steps = check_int("num_steps", num_steps, minimum=1)
+    if num_steps is not None:
+        num_steps = check_int("num_steps", num_steps, minimum=1)
     if not isinstance(different_data, bool):
         raise TypeError(
             f"different_data must be a bool, got {different_data!r}: pass True or "
@@ -108,8 +110,8 @@ def send_less(
         period = _period(params, ratio, num_steps, different_data)
         exchange = transforms.adaptive_momentum(
             feedback,
-            momentum=1 - min(period / HORIZON_STEPS, 1 / HORIZON_EXCHANGES),
-            num_exchanges=num_steps // period,
+            momentum=outer_momentum(period),
+            num_exchanges=None if num_steps is None else num_steps // period,
             axis_name=axis_name,
         )
         averaging = transforms.average_parameters(
@@ -133,19 +135,29 @@ def send_less(
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
 
+def outer_momentum(period: int) -> float:
+    """Returns the momentum of the outer step for a period."""
+    return 1 - min(period / HORIZON_STEPS, 1 / HORIZON_EXCHANGES)
+
+
 def _period(
-    params: optax.Params | None, ratio: float, num_steps: int, different_data: bool
+    params: optax.Params | None,
+    ratio: float,
+    num_steps: int | None,
+    different_data: bool,
 ) -> int:
     """Returns the shortest period that saves enough bytes."""
     check_trees("params", require_params(params, "send_less"))
-    # The narrowest leaves shrink least. Double precision counts as single.
-    dtypes = [jnp.result_type(x) for x in jax.tree.leaves(params)]
-    entry_bits = min([32, *(8 * dtype.itemsize for dtype in dtypes)])
+    # The mean bits of an entry in an all-reduce. Double precision counts as single.
+    leaves = jax.tree.leaves(params)
+    sizes = [jnp.size(x) for x in leaves]
+    bits = [min(32, 8 * jnp.result_type(x).itemsize) for x in leaves]
+    entry_bits = statistics.fmean(bits, sizes) if any(sizes) else 32
     # Changes are widened before they are compressed, so magnitudes have 32 bits.
     sent_bits = CODEC.bits * (1 + 32 / CODEC.block)
     saving = entry_bits / sent_bits / (2 if different_data else 1)
     period = math.ceil(ratio / saving)
-    if period > num_steps:
+    if num_steps is not None and period > num_steps:
         raise ValueError(
             f"ratio={ratio:g} needs {period} steps between two exchanges, more than "
             f"num_steps={num_steps}: pass a ratio of at most "

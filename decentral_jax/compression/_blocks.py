@@ -19,7 +19,9 @@ class BlockQuantize(Codec):
     bits: int
     block: int
 
-    def compress(self, key: jax.Array, x: jax.Array) -> tuple[jax.Array, jax.Array]:
+    def compress(
+        self, key: jax.Array | None, x: jax.Array
+    ) -> tuple[jax.Array, jax.Array]:
         """Returns one bit plane per bit, and the magnitudes, `[bits, blocks, 1]`."""
         blocks = self._in_blocks(wide(x))
         sizes = jnp.abs(blocks)
@@ -48,7 +50,9 @@ class BlockQuantize(Codec):
         planes = pack(eighths(codes.reshape(-1)[: x.size]), self.bits)
         return planes, jnp.stack(magnitudes).astype(x.dtype)
 
-    def decompress(self, key: jax.Array, payload: PyTree, like: Like) -> jax.Array:
+    def decompress(
+        self, key: jax.Array | None, payload: PyTree, like: Like
+    ) -> jax.Array:
         """Returns each entry's sign times the magnitude of its class."""
         planes, magnitudes = payload
         size = math.prod(like.shape)

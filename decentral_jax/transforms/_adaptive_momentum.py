@@ -1,5 +1,6 @@
 """An outer step whose size follows from how well the workers agree."""
 
+import functools
 from typing import NamedTuple, cast
 
 import jax
@@ -90,21 +91,20 @@ def adaptive_momentum(
         mean, inner = measured.update(updates, state.inner, params, **extra_args)
         inner = cast(AgreementState, inner)
         count, rho = advance(state.count), inner.agreement
-        extra = 1 / jnp.clip(rho, 1 / WorkerAxis.bind(axis_name).size, 1) - 1
-        fade = 1.0
+        remaining = None
         if num_exchanges is not None:
             remaining = float(num_exchanges) - count.astype(rho.dtype)
-            fade = jnp.clip((1 - fitted(beta, rho)) * remaining / 2, 0, 1)
-
-        def step(m, d, z):
-            decay = fitted(beta, m)
-            change = fitted(extra, m) * _orthogonal_part(wide(d), wide(z))
-            m = decay * m + (1 - decay) * change
-            return (wide(d) + fitted(fade, m) * m).astype(d.dtype), m
+        step = functools.partial(
+            extrapolate,
+            agreement=rho,
+            num_workers=WorkerAxis.bind(axis_name).size,
+            beta=beta,
+            remaining=remaining,
+        )
 
         # Many small leaves of one shape take their steps together, to compile faster.
         structure = jax.tree.structure(mean)
-        leaves = [jax.tree.leaves(tree) for tree in (state.momentum, mean, params)]
+        leaves = [jax.tree.leaves(tree) for tree in (mean, state.momentum, params)]
         stack, unstack = stacked(*leaves)
         numbers = stack(np.arange(structure.num_leaves))
         results = [
@@ -120,6 +120,27 @@ def adaptive_momentum(
     return checked(
         "adaptive_momentum", init_fn, update_fn, like="momentum", sends=False
     )
+
+
+def extrapolate(
+    mean: jax.Array,
+    momentum: jax.Array,
+    params: jax.Array,
+    *,
+    agreement: jax.Array,
+    num_workers: float | jax.Array,
+    beta: float | jax.Array,
+    remaining: jax.Array | None,
+) -> tuple[jax.Array, jax.Array]:
+    """Returns the step of `adaptive_momentum` for one leaf, and its new momentum."""
+    extra = 1 / jnp.clip(agreement, 1 / num_workers, 1) - 1
+    decay = fitted(beta, momentum)
+    change = fitted(extra, momentum) * _orthogonal_part(wide(mean), wide(params))
+    momentum = decay * momentum + (1 - decay) * change
+    fade = 1.0
+    if remaining is not None:
+        fade = jnp.clip((1 - decay) * fitted(remaining, momentum) / 2, 0, 1)
+    return (wide(mean) + fade * momentum).astype(mean.dtype), momentum
 
 
 def _orthogonal_part(x: jax.Array, direction: jax.Array) -> jax.Array:

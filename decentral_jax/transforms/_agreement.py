@@ -89,7 +89,8 @@ def diagnostics(opt_state: optax.OptState) -> dict[str, jax.Array]:
     r"""Returns two numbers of the last exchange that show whether training is healthy.
 
     - "agreement" is :math:`1/n` if the changes of :math:`n` workers are independent
-      noise, and 1 if they are equal. Near 1, more workers add nothing.
+      noise, and 1 if they are equal. Near 1, more workers add nothing. It can exceed
+      1 if an exchange delivers mostly what earlier ones have held back.
     - "residual" is the length of what compression has held back, in units of one
       worker's change.
 

@@ -444,3 +444,13 @@ def test_a_correction_removes_its_share_of_a_lasting_difference(strength):
     found, _ = outputs(tx, grads, grads[0, 0])
     close(found[:, :3], grads[:, :3])
     close(found[:, 3:], (grads - strength * (grads - grads.mean(0)))[:, 3:])
+
+
+def test_the_period_follows_from_the_mean_size_of_an_entry():
+    """One small leaf in half precision must not double it."""
+    params = {
+        "large": jax.ShapeDtypeStruct((1000, 1000), "float32"),
+        "small": jax.ShapeDtypeStruct((1000,), "bfloat16"),
+    }
+    tx = dj.send_less(0.1, ratio=200, num_steps=None)
+    assert len(dj.communication_costs(tx, params, axis_sizes={"workers": 8})) == 14
