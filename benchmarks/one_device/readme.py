@@ -1,9 +1,9 @@
 """Compares a step of the README's program with the same step written by hand.
 
-`python -m benchmarks.one_device.readme` runs the program as the README has it. By hand,
-the step changes nnx objects under `nnx.jit`, as the program does, or maps plain arrays
-to arrays under `jax.jit`. The library runs that second form, too. All four must arrive
-at the same loss.
+`python -m benchmarks.one_device.readme` runs the README's step with Local SGD, which is
+short to write by hand. By hand, the step changes nnx objects under `nnx.jit`, as the
+program does, or maps plain arrays to arrays under `jax.jit`. The library runs that
+second form, too. All four must arrive at the same loss.
 """
 
 import re
@@ -22,7 +22,7 @@ import decentral_jax as dj
 from benchmarks.support import command
 from benchmarks.support.timing import in_turn, machine, ratio, table
 
-RATE, PERIOD = 3e-3, 16  # as in the README
+RATE, PERIOD = 3e-3, 16
 
 
 def main() -> None:
@@ -50,6 +50,7 @@ def _runs(program: dict[str, Any]) -> dict[str, Callable[[], jax.Array]]:
     model = jax.tree.map(lambda x: np.asarray(x)[0], program["model"])
     batch = workers.shard(jax.device_get(program["batch"]))
     params, structure = jax.tree.flatten(model)
+    library = dj.local_sgd(optax.adam(RATE), period=PERIOD)
 
     def loss_fn(params, batch):
         return program["loss_fn"](structure.unflatten(params), batch)
@@ -78,15 +79,15 @@ def _runs(program: dict[str, Any]) -> dict[str, Callable[[], jax.Array]]:
         return lambda step: library.jit(library.vmap(step, axis_name="workers"))
 
     return {
-        "objects": on_objects(program["tx"], partial(workers.spmd, in_place=True)),
+        "objects": on_objects(library, partial(workers.spmd, in_place=True)),
         "objects, by hand": on_objects(_local_adam(), by_hand(nnx)),
-        "arrays": on_arrays(program["tx"], workers.spmd),
+        "arrays": on_arrays(library, workers.spmd),
         "arrays, by hand": on_arrays(_local_adam(), by_hand(jax)),
     }
 
 
 def _local_adam() -> optax.GradientTransformation:
-    """Returns the README's algorithm, without this library."""
+    """Returns Local SGD, without this library."""
     adam = optax.adam(RATE)
 
     def averaged(updates, params):

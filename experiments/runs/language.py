@@ -11,7 +11,6 @@ import dataclasses
 from pathlib import Path
 from typing import Literal
 
-import jax
 import numpy as np
 import optax
 
@@ -21,7 +20,7 @@ from experiments import figures, report, settings
 from experiments.catalog import Entry
 from experiments.data import images, text
 from experiments.errors import UsageError, check_among, renamed
-from experiments.training import models, results, resuming
+from experiments.training import models, optimizers, results, resuming
 from experiments.training.loop import Setting
 
 REFERENCE = "DiLoCo"  # the method with which the table compares bytes and losses
@@ -125,33 +124,11 @@ def entries(workers: int, iterations: int, period: int) -> dict[str, Entry]:
     warmup = max(1, iterations // 10)
     shape = optax.warmup_cosine_decay_schedule(0.0, 1.0, warmup, iterations, 0.1)
 
-    def clipped(optimizer):
-        return optax.chain(optax.clip_by_global_norm(1.0), optimizer)
-
     def adamw(rate):
-        return clipped(optax.adamw(lambda step: rate * shape(step), weight_decay=0.1))
+        return optimizers.adamw(lambda step: rate * shape(step))
 
     def muon(rate):
-        def matrices(params):
-            # Embeddings and vectors take steps of Adam.
-            return jax.tree.map_with_path(
-                lambda path, x: (
-                    optax.contrib.MuonDimensionNumbers()
-                    if "kernel" in jax.tree_util.keystr(path)
-                    else None
-                ),
-                params,
-            )
-
-        return clipped(
-            optax.contrib.muon(
-                lambda step: rate * shape(step),
-                weight_decay=0.1,
-                adam_weight_decay=0.1,
-                muon_weight_dimension_numbers=matrices,
-                consistent_rms=0.2,
-            )
-        )
+        return optimizers.muon(lambda step: rate * shape(step))
 
     def diloco(optimizer, rate=OUTER_RATE, momentum=OUTER_MOMENTUM, **options):
         outer = optax.sgd(rate, momentum=momentum, nesterov=True)

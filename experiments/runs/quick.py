@@ -30,6 +30,7 @@ ITERATIONS = 96  # steps of each worker
 # evaluations. The measured model is the average of all workers' models. Between two
 # exchanges, no worker of these methods has it.
 PERIOD = 8
+RATIO = 30  # of `dj.send_less`, whose period of 2 divides the one above
 NOTABLE = 1.25  # smaller ratios of times can be due to the seeds
 WIDTH = 1024  # 76,810 parameters: messages take longer than their latency
 
@@ -102,6 +103,9 @@ def entries(workers: int) -> dict[str, Entry]:
 
     makers = {
         BASELINE: lambda rate: dj.all_reduce_sgd(sgd(rate)),
+        f"send_less (ratio {RATIO})": lambda rate: dj.send_less(
+            sgd(rate), ratio=RATIO, num_steps=ITERATIONS
+        ),
         "D-PSGD (one peer per step)": lambda rate: dj.d_psgd(sgd(rate), one_peer),
         "DEF (1/16 of each update)": lambda rate: dj.def_sgd(
             sgd(rate), dj.compression.random_block(16)

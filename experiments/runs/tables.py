@@ -47,6 +47,11 @@ _LONGER = f"d-grab --parts training --data-dir {FOLDER} --methods D-GraB --tasks
 _DELAY = "apam --parts delay --models"
 
 RUNS = {
+    "quality": Run(
+        f"quality --data-dir {FOLDER}",
+        ("quality", "other_rates", "causes"),
+        (("quality.png", "quality.png"),),
+    ),
     "compare": Run("compare", ("compare",), (("compare.png", "compare.png"),)),
     "detag": Run("detag --evaluations 40"),
     "detag-mnist": Run(

@@ -122,6 +122,29 @@ def emnist_cnn(num_classes: int) -> CNN:
     return CNN(num_classes, (10, 20), kernel=5, hidden=100, padding="VALID")
 
 
+class PatchCNN(nn.Module):
+    """Three convolutions, the first on patches of 4x4 pixels, then a linear layer.
+
+    Attributes:
+      num_classes: Number of logits.
+      batch_norm: Whether each convolution is followed by batch normalization.
+    """
+
+    num_classes: int
+    batch_norm: bool = True
+
+    @nn.compact
+    def __call__(self, x: jax.Array, train: bool = False) -> jax.Array:
+        """Maps `[batch, height, width, channels]` to `[batch, num_classes]`."""
+        for width, size, stride in ((16, 4, 4), (32, 2, 1), (32, 2, 1)):
+            kernel, strides = (size, size), (stride, stride)
+            x = Conv(width, kernel, strides, "VALID", use_bias=not self.batch_norm)(x)
+            if self.batch_norm:
+                x = nn.BatchNorm(use_running_average=not train, momentum=0.9)(x)
+            x = nn.relu(x)
+        return nn.Dense(self.num_classes)(x.reshape(x.shape[0], -1))
+
+
 class LeNet(nn.Module):
     """LeNet-5 with ReLU, max pooling, and padding, so that 8x8 images are possible."""
 

@@ -36,6 +36,7 @@ DISPLAY_ONLY = (
     "folders.py",
     "html_report.py",
     "progress.py",
+    "quality/summary.py",
     "report.py",
     "runs/tables.py",
     "styles.py",

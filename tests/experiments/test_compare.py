@@ -5,10 +5,12 @@ import re
 
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 import decentral_jax as dj
 from experiments import catalog, report, settings
+from experiments.quality import tasks
 from experiments.runs import compare, language
 from experiments.training import loop, models, results
 from tests.experiments.files import read_charts
@@ -231,7 +233,7 @@ def test_models_that_the_documentation_names():
 
 
 def test_all_synchronous_algorithms_are_compared(monkeypatch):
-    """Two of them among those for language models."""
+    """Two of them among those for language models, and one by its own suite."""
     called = set()
 
     def record(name, real, *args, **kwargs):
@@ -245,4 +247,5 @@ def test_all_synchronous_algorithms_are_compared(monkeypatch):
     methods = language.entries(8, iterations=10, period=5)
     for entry in (catalog.everything(topology, rounds=2) | methods).values():
         entry.make(0.1)
+    tasks.Method("send_less", 30).wrap(optax.sgd(0.1), tasks.TASKS["language"])
     assert set(dj.algorithms.__all__) - called == {"apam"}

@@ -110,8 +110,9 @@ def test_methods_send_what_their_names_say():
             for name, entry in quick.entries(n).items()
         }
         weights = 4 * 76_810
-        usual, peer, sparse, local, *signs = sent.values()
+        usual, ours, peer, sparse, local, *signs = sent.values()
         assert usual == pytest.approx(2 * (n - 1) / n * weights, rel=1e-3)
+        assert ours == pytest.approx(usual / quick.RATIO, rel=1e-2)
         assert peer == pytest.approx(weights, rel=1e-3)
         assert sparse == pytest.approx(usual / 16, rel=1e-2)
         assert local == pytest.approx(usual / quick.PERIOD, rel=1e-3)

@@ -24,7 +24,7 @@ READS = re.compile(
     r"|csv\.(reader|DictReader)|(.*\.)?(NpzFile|urlopen)"
     r"|.*\.(read|readlines?|read_text|read_bytes|recv\w*|makefile)"
 )
-OWN_READERS = {"bounded_json.read_bytes", "dj.data.read_text"}
+OWN_READERS = {"bounded_json.read_bytes", "dj.data.read_text", "files.read_text"}
 OWN_READERS |= {"Answer.read", "Request.read", "saved.read"}
 
 # The calls of each file, by what bounds them.
@@ -81,6 +81,8 @@ LIMITS = {
     "a message": "decentral_jax.processes._rendezvous.MAX_MESSAGE_BYTES",
     "a frame between peers": "decentral_jax.peers._messages.FRAME",
     "the state of a peer": "decentral_jax.peers._messages.MAX_STATE_BYTES",
+    "the manifest of a run": "decentral_jax.sites._files.MAX_JSON_BYTES",
+    "the header of a change": "decentral_jax.sites._files.MAX_HEADER_BYTES",
     "a file of a data set": "experiments.limits.MAX_DATA_BYTES",
     "a result": "experiments.limits.MAX_RESULT_BYTES",
     "`run.json`": "experiments.limits.MAX_RECORD_BYTES",

@@ -1,0 +1,122 @@
+"""Training of one task with one method, at any rate and with any seed."""
+
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import lax
+
+import decentral_jax as dj
+from experiments.quality.data import Data
+from experiments.quality.tasks import ALONE, Method, Task, Variant
+from experiments.training.loop import AXIS, LONGEST
+
+WARMUP = 0.05  # share of the steps, after which the rate falls linearly to 0
+
+
+class Outcome(NamedTuple):
+    """What one run has measured."""
+
+    loss: float  # on the test data, of `dj.eval_params`
+    accuracy: float
+    fewer_bytes: float  # than the all-reduce, counted in the traced program
+    # Medians of `dj.diagnostics` over the steps, or NaN for other methods.
+    agreement: float
+    residual: float
+
+
+def trainer(
+    task: Task, method: Method | Variant, data: Data, pretrained: Any = None
+) -> Callable[[float, int], tuple[Outcome, Any]]:
+    """Returns a function from a rate and a seed to an outcome and the trained model.
+
+    All its calls share one compiled program. The seed determines the initial model,
+    unless there is a `pretrained` one, and the batches, which are the same for all
+    methods. One worker alone takes those of the first worker.
+    """
+    workers = 1 if method == ALONE else task.workers
+
+    def algorithm(rate):
+        def schedule(step):
+            done = jnp.asarray(step, jnp.float32) / task.steps
+            rising = (done + 1 / task.steps) / WARMUP
+            return rate * jnp.minimum(rising, (1 - done) / (1 - WARMUP))
+
+        return method.wrap(task.optimizer(schedule), task)
+
+    def loss_of(logits, labels):
+        return optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean()
+
+    # On a CPU, workers that take turns are faster than a batch of them.
+    @jax.custom_batching.sequential_vmap
+    @functools.partial(jax.grad, has_aux=True)
+    def gradient(params, statistics, inputs, labels):
+        variables = {"params": params, **statistics}
+        logits, statistics = task.model.apply(
+            variables, inputs, train=True, mutable=list(statistics)
+        )
+        return loss_of(logits, labels), statistics
+
+    @jax.jit
+    def start(key):
+        variables = pretrained or task.model.init(key, data.test[0][:1])
+        statistics = {k: v for k, v in variables.items() if k != "params"}
+        params = variables["params"]
+        state = params, statistics, algorithm(1.0).init(params)
+        return jax.tree.map(lambda x: jnp.broadcast_to(x, (workers, *x.shape)), state)
+
+    def advance(rate, state, batches):
+        tx = algorithm(rate)
+
+        def step(state, batch):
+            params, statistics, opt_state = state
+            grads, statistics = gradient(params, statistics, *batch)
+            updates, opt_state = tx.update(grads, opt_state, params)
+            numbers = jnp.full(2, jnp.nan)
+            if method.kind == "send_less":
+                logged = dj.diagnostics(opt_state)
+                numbers = jnp.stack([logged["agreement"], logged["residual"]])
+            params = optax.apply_updates(params, updates)
+            return (params, statistics, opt_state), numbers
+
+        return lax.scan(step, state, batches)
+
+    advance_all = jax.jit(jax.vmap(advance, (None, 0, 0), axis_name=AXIS))
+
+    def common_model(params, statistics, opt_state):
+        # Each worker has kept its own statistics of batch normalization.
+        return {"params": dj.eval_params(opt_state, params), **dj.average(statistics)}
+
+    @jax.jit
+    def evaluate(state, inputs, labels):
+        models = jax.vmap(common_model, axis_name=AXIS)(*state)
+        variables = jax.tree.map(lambda x: x[0], models)
+        logits: Any = task.model.apply(variables, inputs)
+        return loss_of(logits, labels), (logits.argmax(-1) == labels).mean(), variables
+
+    params = jax.eval_shape(task.model.init, jax.random.key(0), data.test[0][:1])
+    whole, sent = (
+        dj.communication_costs(
+            tx, params["params"], axis_sizes={AXIS: task.workers}
+        ).bytes_per_step
+        for tx in (dj.all_reduce_sgd(1.0), algorithm(1.0))
+    )
+    each = max(k for k in range(1, LONGEST + 1) if task.steps % k == 0)
+
+    def train(rate: float, seed: int) -> tuple[Outcome, Any]:
+        state, logged = start(jax.random.key(seed)), []
+        examples = data.batches(seed, task.steps)
+        for first in range(0, task.steps, each):
+            batches = [x[:workers, first : first + each] for x in examples]
+            state, numbers = advance_all(jnp.float32(rate), state, batches)
+            logged.append(np.asarray(numbers[0]))
+        loss, accuracy, variables = evaluate(state, *data.test)
+        medians = np.median(np.concatenate(logged), axis=0)
+        numbers = loss, accuracy, whole / sent, *medians
+        return Outcome(*map(float, numbers)), variables
+
+    return train
