@@ -20,10 +20,14 @@ class Family(NamedTuple):
     # Whether the optimizer gets a worker's own gradient. Adam rescales that gradient,
     # so on different data, the mean of the workers' steps is not 0 at the optimum.
     local_steps: bool = False
-    signs: bool = False  # whether workers compress their models to signs
+    compressions: int = 0  # models that a worker compresses to a few bits per exchange
     # Whether accelerators exchange alongside the computation of a step.
     overlaps: bool = False
+    loss: str = ""  # what it has cost in loss, if that is measured
+    is_advised: bool = True  # whether the plan may recommend it
 
+
+ALL_REDUCE = Family("all-reduce", "dj.all_reduce_sgd(optimizer)")
 
 # The sparse exchange for different data. It comes before the optimizer, which therefore
 # takes the same step on all workers.
@@ -35,7 +39,7 @@ SPARSE_SGD = "dj.ef_sgd(optimizer, dj.compression.random_block(16))"
 def families(
     n: int, rows: int, different_data: bool, optimizer: OptimizerLike | None
 ) -> list[Family]:
-    """Returns the algorithms to choose from, in order of preference.
+    """Returns the algorithms beside the all-reduce, in order of preference.
 
     Args:
       n: Number of workers.
@@ -62,7 +66,6 @@ def families(
     # The shortest run has two exchanges, after four steps each.
     periodic = functools.partial(Family, longest=32, fewest_steps=8, local_steps=True)
     common = [
-        Family("all-reduce", "dj.all_reduce_sgd(optimizer)"),
         Family("half precision", 'dj.all_reduce_sgd(optimizer, wire_dtype="bfloat16")'),
         Family("one-peer gossip", f"dj.d_psgd(optimizer, {peers})", local_steps=True),
         periodic("local SGD", "dj.local_sgd(optimizer, period={period})"),
@@ -75,7 +78,7 @@ def families(
             longest=64,
             exchanges=250,
             fewest_steps=250 * 8,
-            signs=True,
+            compressions=1,
         ),
     ]
     # Random blocks with the ratio r have covered 99% of the entries after 5 r steps.
@@ -100,17 +103,6 @@ def _sparse_call(optimizer: OptimizerLike | None) -> str:
     if isinstance(optimizer, optax.GradientTransformation):
         return f"optax.chain({SPARSE}, optimizer)"
     return f"optax.chain({SPARSE}, optax.sgd(optimizer))"
-
-
-def line_to_copy(call: str) -> str:
-    """Returns the line that constructs the algorithm of a call as `tx`."""
-    if call == SPARSE_SGD:
-        # The optimizer is unknown, so the line must suit all of them.
-        call = f"optax.chain({SPARSE}, optimizer)"
-    if SPARSE in call:
-        # Released programs find the line by its beginning, "tx = dj.".
-        return f"tx = {SPARSE}; tx = {call.replace(SPARSE, 'tx')}"
-    return f"tx = {call}"
 
 
 def construct(call: str, optimizer: Any) -> optax.GradientTransformation:

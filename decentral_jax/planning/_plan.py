@@ -15,14 +15,15 @@ import optax
 from decentral_jax._core.checks import check_int, check_interval
 from decentral_jax._core.wording import counted
 from decentral_jax.planning._families import (
+    ALL_REDUCE,
     SPARSE_SGD,
     Family,
     construct,
     families,
-    line_to_copy,
     usual,
 )
 from decentral_jax.planning._network import Network
+from decentral_jax.planning._ratios import EXPLANATION, measured_families
 from decentral_jax.traffic import CommunicationCosts, communication_costs
 
 logger = logging.getLogger(__name__)
@@ -41,7 +42,7 @@ ASSUMES_SIMILAR_DATA = (
     "For different data, pass different_data=True, or --different-data to the command."
 )
 NEEDS_SIMILAR_DATA = "on different data, local steps of Adam miss the optimum."
-NEEDS_OPTAX = "Use an optax optimizer, such as optax.sgd(0.1) or optax.adam(1e-3)."
+OTHERS = "Other algorithms, which need tuning, and whose loss this plan does not know:"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -60,6 +61,8 @@ class PlannedStep:
       call: The call that constructs the algorithm, with your optimizer as `optimizer`;
         empty for algorithms of your own. If `plan` got no optimizer, it is the call for
         plain SGD.
+      loss: How much higher the loss of small language models has ended with this call
+        than with an all-reduce, such as "+1 to +3%"; empty if that is not measured.
     """
 
     name: str
@@ -68,6 +71,7 @@ class PlannedStep:
     seconds: float
     state: int = 0
     call: str = ""
+    loss: str = ""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -77,17 +81,23 @@ class Plan(Sequence[PlannedStep]):
     Attributes:
       steps: One entry per algorithm that is not left out, in the order in which they
         were passed.
-      recommended: Name of the first algorithm whose step takes at most 1.1 times its
-        computation, or of the fastest one.
+      recommended: Name of the first of `steps` that takes at most 1.1 times its
+        computation, or of the fastest one. This choice knows time only; see `call`.
       left_out: Pairs of a name and a reason, for the algorithms that do not suit the
         parameters, the optimizer, the data, or the length of the run.
       note: What the advice assumes, if anything.
+      advice: The all-reduce, and `dj.send_less` at the ratios whose cost in loss is
+        measured; empty in a plan that compares by time only.
+      call: The call to copy, chosen from `advice` as `recommended` is from `steps`. Its
+        ratio is at most 200, or 30 on different data.
     """
 
     steps: tuple[PlannedStep, ...]
     recommended: str
     left_out: tuple[tuple[str, str], ...] = ()
     note: str = ""
+    advice: tuple[PlannedStep, ...] = ()
+    call: str = ""
 
     def __getitem__(self, index: Any) -> Any:
         return self.steps[index]
@@ -96,20 +106,29 @@ class Plan(Sequence[PlannedStep]):
         return len(self.steps)
 
     def __str__(self) -> str:
-        width = max(len(step.name) for step in self.steps) + 2
-        lines = [
+        width = max(len(step.name) for step in (*self.advice, *self.steps)) + 2
+        has_state = any(step.call for step in self.steps)
+        header = (
             f"{'algorithm':<{width}}{'MB/step':>10}{'exchange, s':>13}{'step, s':>10}"
-        ]
-        call = {step.name: step.call for step in self.steps}.get(self.recommended)
-        if call:
-            lines[0] += f"{'state, MB':>11}"
-        for s in self.steps:
-            lines.append(
-                f"{s.name:<{width}}{s.bytes_sent / 1e6:>10.3f}{s.exchange:>13.3f}"
-                f"{s.seconds:>10.3f}"
-                + f"{s.state / 1e6:>11.1f}" * bool(call)
-                + "  <- recommended" * (s.name == self.recommended)
+            + f"{'state, MB':>11}" * has_state
+        )
+
+        def row(step: PlannedStep, is_recommended: bool) -> str:
+            return (
+                f"{step.name:<{width}}{step.bytes_sent / 1e6:>10.3f}"
+                f"{step.exchange:>13.3f}{step.seconds:>10.3f}"
+                + f"{step.state / 1e6:>11.1f}" * has_state
+                + f"  {step.loss}" * bool(step.loss)
+                + "  <- recommended" * is_recommended
             )
+
+        if self.advice:
+            lines = [f"{header}  loss"]
+            lines += [row(step, step.call == self.call) for step in self.advice]
+            lines += [EXPLANATION, OTHERS]
+            lines += [row(x, False) for x in self.steps if x not in self.advice]
+        else:
+            lines = [header, *(row(x, x.name == self.recommended) for x in self.steps)]
         names_by_reason: dict[str, list[str]] = {}
         for name, reason in self.left_out:
             names_by_reason.setdefault(reason, []).append(name)
@@ -117,8 +136,8 @@ class Plan(Sequence[PlannedStep]):
             lines += [f"Left out: {'; '.join(names)}", f"  Reason: {reason}"]
         if self.note:
             lines.append(self.note)
-        if call:
-            lines.append(line_to_copy(call))
+        if self.call:
+            lines.append(f"tx = {self.call}")
         return "\n".join(lines)
 
 
@@ -135,9 +154,10 @@ def plan(
 ) -> Plan:
     """Predicts bytes and seconds per step of several algorithms on a network.
 
-    With `num_steps`, `different_data`, or `optimizer`, the plan compares one algorithm
-    per family. It chooses their periods for the network and the run, and ends with the
-    call to copy. Without them, it compares seven algorithms by their time only, whether
+    With `num_steps`, `different_data`, or `optimizer`, the plan begins with
+    `dj.send_less` and its cost in loss, and ends with the call to copy. In between, it
+    compares one other algorithm per family, with a period that suits the network and
+    the run. Without them, it compares seven algorithms by their time only, whether
     or not they suit your data.
 
     An algorithm that does not suit the arguments is left out of the table, and
@@ -152,7 +172,8 @@ def plan(
       steps: Number of steps to average, by default one period of each algorithm.
       num_steps: Number of steps of the run. None means a long one.
       different_data: Whether the workers' data differ, such as in classes or users.
-        If so, the plan has only algorithms that average gradients before the optimizer.
+        If so, the plan has only algorithms that average or correct gradients before the
+        optimizer.
       optimizer: Learning rate of plain SGD, or any optax optimizer, whose state counts.
         With different data, an optimizer that reads the loss needs the mean of all
         workers in training: `value=dj.average(loss)`.
@@ -166,8 +187,8 @@ def plan(
       >>> params = jax.ShapeDtypeStruct((1_000_000,), "float32")
       >>> network = dj.planning.Network(bandwidth=12.5e6, latency=1e-3, num_workers=8)
       >>> plan = dj.planning.plan(params, network, compute=0.2, num_steps=10_000)
-      >>> plan.recommended, plan[3].call
-      ('local SGD', 'dj.local_sgd(optimizer, period=29)')
+      >>> plan.call
+      'dj.send_less(optimizer, ratio=200, num_steps=10000)'
     """
     if not isinstance(network, Network):
         raise TypeError(
@@ -255,10 +276,10 @@ def _advised(
         call = family.call.format(period=period)
         tx = construct(call, 0.1 if optimizer is None else optimizer)
         overlap = compute * (family.overlaps and jax.default_backend() != "cpu")
-        found = step(family.name, tx, compressed * family.signs, overlap)
+        found = step(family.name, tx, compressed * family.compressions, overlap)
         state = jax.tree.leaves(jax.eval_shape(tx.init, params))
         size = sum(x.size * x.dtype.itemsize for x in state)
-        return dataclasses.replace(found, state=size, call=call)
+        return dataclasses.replace(found, state=size, call=call, loss=family.loss)
 
     def with_best_period(family: Family) -> PlannedStep:
         longest = min(family.longest, max(run // family.exchanges, PERIODS[0]))
@@ -271,36 +292,46 @@ def _advised(
             found = predicted(family, int(min(longest, needed)))
         return found
 
-    # What the plain all-reduce refuses is bad input, so its errors end the plan.
-    all_reduce, *others = families(network.num_workers, rows, different_data, optimizer)
-    planned = [with_best_period(all_reduce)]
     left_out = []
-    for family in others:
-        if different_data and family.local_steps:
-            left_out.append((family.name, NEEDS_SIMILAR_DATA))
-        elif run < family.fewest_steps:
-            reason = (
-                f"too few exchanges in {counted(run, 'step')}; a run needs at least "
-                f"{family.fewest_steps} steps."
-            )
-            left_out.append((family.name, reason))
-        else:
-            try:
-                planned.append(with_best_period(family))
-            except REFUSALS as error:
-                left_out.append((family.name, _reason(error)))
+
+    def suitable(candidates: Sequence[Family]) -> list[PlannedStep]:
+        """Predicts the families that suit the run, and notes why the others do not."""
+        found = []
+        for family in candidates:
+            if different_data and family.local_steps:
+                left_out.append((family.name, NEEDS_SIMILAR_DATA))
+            elif run < family.fewest_steps:
+                reason = (
+                    f"too few exchanges in {counted(run, 'step')}; a run needs at "
+                    f"least {family.fewest_steps} steps."
+                )
+                left_out.append((family.name, reason))
+            else:
+                try:
+                    found.append(with_best_period(family))
+                except REFUSALS as error:
+                    left_out.append((family.name, _reason(error)))
+        return found
+
+    # What the plain all-reduce refuses is bad input, so its errors end the plan.
+    all_reduce = with_best_period(ALL_REDUCE)
+    ratios = measured_families(num_steps, different_data)
+    others = families(network.num_workers, rows, different_data, optimizer)
+    advice = all_reduce, *suitable(ratios)
+    planned = all_reduce, *suitable(others)
+    too_costly = {family.name for family in ratios if not family.is_advised}
+    call = _fastest([x for x in advice if x.name not in too_costly], compute).call
 
     best = _fastest(planned, compute)
-    note = "" if different_data else ASSUMES_SIMILAR_DATA
     if best.call == SPARSE_SGD:
-        note = NEEDS_OPTAX
         logger.warning(
             "the plan has no optimizer, so the attribute call of its row %r is for "
             "plain SGD, and misses the optimum with Adam: pass optimizer, or copy the "
             "last line of the printed plan.",
             best.name,
         )
-    return Plan(tuple(planned), best.name, tuple(left_out), note)
+    note = "" if different_data else ASSUMES_SIMILAR_DATA
+    return Plan(planned, best.name, tuple(left_out), note, advice, call)
 
 
 def _reason(error: Exception) -> str:

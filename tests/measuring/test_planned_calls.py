@@ -163,7 +163,7 @@ def test_calls_for_similar_data_on_different_data():
     Plain SGD reaches it as its rate decays, unless workers send only signs.
     """
     n = 6
-    calls = all_calls(n, False, None)
+    calls = {call for call in all_calls(n, False, None) if "send_less" not in call}
     assert not misses({call for call in calls if "sign" not in call}, SGD, n, True)
     left_out = calls - all_calls(n, True, ADAM)
     assert misses(calls, ADAM, n, True).keys() == left_out
@@ -219,6 +219,7 @@ UNSUITABLE = {
         "local steps of Adam",
     ),
     "no period": ({"num_steps": 7}, "local SGD", "in 7 steps; a run needs at least 8"),
+    "few exchanges": ({"num_steps": 199}, "send_less, ratio 200", "at least 200"),
     "few signs": ({"num_steps": 1999}, "1-bit DiLoCo", "at least 2000"),
     "few blocks": (
         {"num_steps": 30, "different_data": True},
@@ -232,7 +233,8 @@ UNSUITABLE = {
 def test_an_unsuitable_row_is_left_out_with_its_reason(case):
     options, name, words = UNSUITABLE[case]
     plan = plan_for(**options)
-    rows, reasons = [step.name for step in plan], dict(plan.left_out)
+    rows = [step.name for step in (*plan.advice[1:], *plan)]
+    reasons = dict(plan.left_out)
     assert words in reasons[name]
     assert plan.recommended in rows
     # Each algorithm is in exactly one of the two places.

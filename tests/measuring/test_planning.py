@@ -182,7 +182,7 @@ ADVICE = {
 
 @pytest.mark.parametrize("name", ADVICE)
 def test_advice(name):
-    """The recommended algorithm fits the network; the call to copy constructs it."""
+    """The algorithm that is recommended by its time fits the network."""
     ratio, options = ADVICE[name]
     network = planning.Network(1e8, 0.0, N)
     compute = 2 * 7 / 8 * SIZE / 1e8 / ratio
@@ -191,13 +191,27 @@ def test_advice(name):
     )
     assert found.recommended == name
     (best,) = (step for step in found if step.name == name)
-    call = best.call
     if options:
         sparse = "dj.error_feedback(dj.compression.random_block(16))"
-        assert call == f"optax.chain({sparse}, optimizer)"
-        call = f"{sparse}; tx = optax.chain(tx, optimizer)"
-    assert str(found).splitlines()[-1] == f"tx = {call}"
+        assert best.call == f"optax.chain({sparse}, optimizer)"
     assert options or best.seconds <= 1.1 * compute
+
+
+@pytest.mark.parametrize(
+    ("all_reduces", "call"),
+    [
+        (0.05, "dj.all_reduce_sgd(optimizer)"),
+        (2.0, "dj.send_less(optimizer, ratio=30, num_steps=None)"),
+        (4.0, "dj.send_less(optimizer, ratio=200, num_steps=None)"),
+        (1e3, "dj.send_less(optimizer, ratio=200, num_steps=None)"),
+    ],
+)
+def test_the_call_to_copy_has_the_lowest_ratio_that_suffices(all_reduces, call):
+    """`all_reduces` is the time of an all-reduce in units of a step's computation."""
+    network = planning.Network(1e8, 0.0, N)
+    compute = 2 * 7 / 8 * SIZE / 1e8 / all_reduces
+    found = planning.plan(PARAMS, network, compute=compute, optimizer=MOMENTUM)
+    assert found.call == call
 
 
 @pytest.mark.parametrize("num_steps", [1, 7, 30, 300])
@@ -240,7 +254,7 @@ def test_every_call_runs(shape, num_steps, different_data):
         different_data=different_data,
         optimizer=MOMENTUM,
     )
-    for step in found:
+    for step in (*found.advice, *found):
         scope = {"dj": dj, "optax": optax, "optimizer": MOMENTUM}
         tx = eval(step.call, scope)
         costs = dj.communication_costs(tx, params, axis_sizes={"workers": 3})

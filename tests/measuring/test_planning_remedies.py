@@ -195,7 +195,6 @@ def test_the_remedies_of_notes_and_warnings_work(caplog):
     assert "pass different_data=True" in str(plan(num_steps=100))
     unknown = plan(compute=0.0, different_data=True)
     assert "assumes" not in str(unknown)
-    assert "such as optax.sgd(0.1) or optax.adam(1e-3)" in str(unknown)
     assert "pass optimizer, or copy the last line" in caplog.text
     caplog.clear()
     for optimizer in optax.sgd(0.1), optax.adam(1e-3):

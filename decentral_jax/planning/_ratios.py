@@ -1,0 +1,35 @@
+"""The calls that a plan recommends, and what they have cost in loss."""
+
+from decentral_jax.planning._families import Family
+
+# By how many percent the test loss of `dj.send_less` has ended above the all-reduce's,
+# on the best and on the worst language task of `python -m experiments quality`. The
+# keys are `different_data` and the ratio. A test compares them with results.md.
+LOSS_PERCENT = {
+    False: {30: (1, 2), 200: (2, 4), 1000: (8, 9)},
+    True: {30: (1, 2), 200: (2, 4), 1000: (8, 9)},
+}
+# The highest ratio to recommend, by `different_data`. The next one costs several times
+# as much loss, and on different data, it leaves a bias.
+HIGHEST = {False: 200, True: 30}
+
+EXPLANATION = (
+    "The last column says how much higher the loss of small language models has ended."
+)
+
+
+def measured_families(num_steps: int | None, different_data: bool) -> list[Family]:
+    """Returns `dj.send_less` at the measured ratios, from the lowest one on."""
+    options = f"num_steps={num_steps}" + ", different_data=True" * different_data
+    families = []
+    for ratio, (least, most) in LOSS_PERCENT[different_data].items():
+        family = Family(
+            f"send_less, ratio {ratio}",
+            f"dj.send_less(optimizer, ratio={ratio}, {options})",
+            fewest_steps=ratio,  # about 15 exchanges, or 7 on different data
+            compressions=2 if different_data else 1,
+            loss=f"{least:+} to " * (least != most) + f"{most:+}%",
+            is_advised=ratio <= HIGHEST[different_data],
+        )
+        families.append(family)
+    return families
