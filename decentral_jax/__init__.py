@@ -64,7 +64,16 @@ __all__ += transforms.__all__
 keep_old_paths()
 
 # Modules that many programs do not need, imported at their first use.
-_LATER = "checkpoints", "data", "engine", "metrics", "peers", "planning", "testing"
+_LATER = (
+    "checkpoints",
+    "data",
+    "engine",
+    "metrics",
+    "peers",
+    "planning",
+    "sites",
+    "testing",
+)
 
 
 def __dir__() -> list[str]:

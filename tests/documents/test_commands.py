@@ -176,6 +176,9 @@ COVERED = {
     r"python -m decentral_jax\.peers .*": [
         "tests/peers/test_peers.py::test_running_peers_can_be_watched"
     ],
+    r"python -m decentral_jax\.sites \S+( --follow| --export \S+)?": [
+        "tests/sites/test_site.py::test_adapters_of_an_nnx_model_and_the_command"
+    ],
     r"sbatch slurm\.sh": [f"{RECIPES}slurm"],
     r"bash mpirun\.sh \S+ \d+ --hostfile \S+": [f"{RECIPES}open_mpi"],
     r"kubectl apply -f jobset\.yaml": [f"{RECIPES}jobset"],

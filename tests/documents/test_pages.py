@@ -22,7 +22,7 @@ PAGES = sorted(
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 MODULES = (
     *(dj, dj.topology, dj.compression, dj.traces, dj.engine, dj.checkpoints),
-    *(dj.data, dj.metrics, dj.peers, dj.testing),
+    *(dj.data, dj.metrics, dj.peers, dj.sites, dj.testing),
 )
 # Where no example can run inside of a test, the docstring names one that a test runs.
 ELSEWHERE = {"initialize": "docs/recipes/train.py"}

@@ -1,0 +1,11 @@
+"""Independent jobs that train one model through a bucket or a shared folder.
+
+It needs the extra `sites`.
+"""
+
+from decentral_jax._core.wording import suggest_names
+from decentral_jax.sites._site import Site
+
+__all__ = ["Site"]
+
+suggest_names(__name__)

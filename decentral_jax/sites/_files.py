@@ -1,0 +1,137 @@
+"""The files of a run: their names and their formats.
+
+| name                         | content                                              |
+|------------------------------|------------------------------------------------------|
+| `manifest.json`              | format, settings, and the digest of the first model  |
+| `first/DIGEST`               | the first model                                      |
+| `rounds/NUMBER.json`         | the record of a round; never deleted                 |
+| `changes/NUMBER/SITE.change` | a site's compressed change in that round             |
+| `changes/NUMBER/SITE.NOTICE` | empty: the site `joins`, is `ready`, or `leaves`     |
+| `snapshots/NUMBER`           | the model and the outer momentum before that round   |
+
+Changes and snapshots are sealed: 32 bytes of SHA-256 of all that follows, 4 bytes with
+the length of a JSON header, that header, and a body of little-endian arrays.
+"""
+
+import hashlib
+from typing import Any, NamedTuple
+
+from decentral_jax._core import bounded_json
+from decentral_jax._core.bounded_json import KIB, MIB
+
+FORMAT = 1
+MANIFEST = "manifest.json"
+MAX_JSON_BYTES = 64 * MIB  # of a manifest or a record
+MAX_HEADER_BYTES = 256 * KIB
+MAX_SEAL_BYTES = 32 + 4 + MAX_HEADER_BYTES
+
+
+class Change(NamedTuple):
+    """What a site says about its change, in the change's header and in the record."""
+
+    site: str
+    previous: str  # `Position.digest` of the model from which the site has started
+    steps: int
+    weight: float
+    squared_norm: float  # of the change before compression
+    metrics: dict[str, float]
+
+
+class Record(NamedTuple):
+    """The decision about a round."""
+
+    previous: str  # digest of the record before, or of the manifest
+    step: int  # of the run after this round
+    changes: dict[str, Change]  # by the digests of their files, in the order to add
+    left_out: dict[str, str]  # reasons, by site
+    missed: list[str]  # sites that were expected, and have not delivered in time
+
+
+class Position(NamedTuple):
+    """Where a model stands in the log; the header of a snapshot."""
+
+    round: int  # number of records that it includes
+    step: int
+    digest: str  # of the last of these records, or of the manifest
+    sites: list[str]  # whose changes that record lists
+
+
+def first_key(digest: str) -> str:
+    return f"first/{digest}"
+
+
+def record_key(number: int) -> str:
+    return f"rounds/{number:010}.json"
+
+
+def changes_folder(number: int) -> str:
+    return f"changes/{number:010}"
+
+
+def site_key(number: int, site: str, kind: str) -> str:
+    return f"{changes_folder(number)}/{site}.{kind}"
+
+
+def snapshot_key(number: int) -> str:
+    return f"snapshots/{number:010}"
+
+
+def round_in(name: str) -> int | None:
+    """Returns the number with which a listed name begins; None for a foreign file."""
+    number = name.partition("/")[0].removesuffix(".json")
+    return int(number) if len(number) == 10 and number.isdecimal() else None
+
+
+def digest_of(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()
+
+
+def to_json(value: Any) -> bytes:
+    return bounded_json.dumps(value, MAX_JSON_BYTES).encode()
+
+
+def seal(header: Change | Position, body: bytes) -> bytes:
+    """Returns the content of a change or a snapshot."""
+    text = bounded_json.dumps(header._asdict(), MAX_HEADER_BYTES).encode()
+    start = len(text).to_bytes(4, "little") + text
+    checksum = hashlib.sha256(start)
+    checksum.update(body)
+    return b"".join([checksum.digest(), start, body])
+
+
+def unseal(content: bytes) -> tuple[Any, memoryview]:
+    """Returns the header and the body, or raises a `ValueError` if they are damaged."""
+    rest = memoryview(content)[32:]
+    if hashlib.sha256(rest).digest() != content[:32]:
+        raise ValueError("its checksum does not match")
+    end = 4 + int.from_bytes(rest[:4], "little")
+    return bounded_json.loads(bytes(rest[4:end]), MAX_HEADER_BYTES), rest[end:]
+
+
+def as_change(fields: Any) -> Change:
+    """Converts parsed JSON, or raises a `ValueError`."""
+    try:
+        site, previous, steps, weight, squared_norm, metrics = Change(**fields)
+        numbers = {name: float(value) for name, value in metrics.items()}
+        sizes = int(steps), float(weight), float(squared_norm)
+        return Change(str(site), str(previous), *sizes, numbers)
+    except (TypeError, AttributeError, OverflowError) as error:
+        raise ValueError(f"it describes no change: {error}") from None
+
+
+def encode_record(record: Record) -> bytes:
+    changes = {digest: x._asdict() for digest, x in record.changes.items()}
+    return to_json(record._asdict() | {"changes": changes})
+
+
+def decode_record(content: bytes, number: int) -> Record:
+    """Parses a record, or raises a `ValueError` with a remedy."""
+    try:
+        record = Record(**bounded_json.loads(content, MAX_JSON_BYTES))
+        changes = {digest: as_change(x) for digest, x in record.changes.items()}
+        return record._replace(step=int(record.step), changes=changes)
+    except (ValueError, TypeError, AttributeError) as error:
+        raise ValueError(
+            f"{record_key(number)} of the run is damaged ({error}): restore it from a "
+            "copy, or start a new run at another address."
+        ) from None

@@ -1,0 +1,52 @@
+"""What the protocol asks of the world: it yields requests, and receives the answers."""
+
+from collections.abc import Generator
+from typing import Any, NamedTuple, TypeVar
+
+Result = TypeVar("Result")
+
+
+class Get(NamedTuple):
+    """Answered by the content; by None if there is none; by b"" if it is too long."""
+
+    key: str
+    max_bytes: int
+
+
+class Exists(NamedTuple):
+    """Answered by a bool."""
+
+    key: str
+
+
+class Create(NamedTuple):
+    """Writes unless the key exists. It has no answer, because stores give wrong ones.
+
+    S3 may answer "exists" where nothing is, and NFS may deny a write that has won.
+    """
+
+    key: str
+    content: bytes
+
+
+class List(NamedTuple):
+    """Answered by the keys below a folder, without it. New ones may be missing."""
+
+    folder: str
+
+
+class Delete(NamedTuple):
+    """Removes a key, if it exists."""
+
+    key: str
+
+
+class Sleep(NamedTuple):
+    """Answered by the time in seconds, from any origin."""
+
+    seconds: float
+
+
+Request = Get | Exists | Create | List | Delete | Sleep
+# A part of the protocol, which returns a result.
+Steps = Generator[Request, Any, Result]

@@ -1,0 +1,48 @@
+"""One site of a run: `python train_site.py ADDRESS`, on any number of machines."""
+
+import sys
+
+import flax.linen as nn
+import jax
+import numpy as np
+import optax
+from sklearn.datasets import load_digits
+
+import decentral_jax as dj
+
+STEPS = 600
+
+images, labels = load_digits(return_X_y=True)
+images = (images / 16).astype("float32")
+model = nn.Sequential([nn.Dense(64), nn.relu, nn.Dense(10)])
+schedule = optax.linear_schedule(3e-3, 0.0, STEPS)
+optimizer = optax.adamw(1.0)  # the step multiplies by the rate
+
+
+def loss_fn(params, images, labels):
+    """Returns the mean cross-entropy."""
+    logits = model.apply(params, images)
+    return optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean()
+
+
+@jax.jit
+def train_step(params, opt_state, batch, step):
+    """Takes an ordinary step, at the rate for this step of the run."""
+    loss, grads = jax.value_and_grad(loss_fn)(params, *batch)
+    updates, opt_state = optimizer.update(grads, opt_state, params)
+    updates = optax.tree.scale(schedule(step), updates)
+    return optax.apply_updates(params, updates), opt_state, loss
+
+
+params = model.init(jax.random.key(0), images[:1])
+with dj.sites.Site(params, sys.argv[1], period=20, num_steps=STEPS) as site:
+    params = site.params  # the run's present model
+    opt_state = optimizer.init(params)
+    rng = np.random.default_rng(site.seed)
+    while site.step < STEPS:
+        chosen = rng.integers(len(images), size=16)
+        batch = images[chosen], labels[chosen]
+        params, opt_state, loss = train_step(params, opt_state, batch, site.step)
+        params = site.sync(params, metrics={"loss": loss})
+    params = site.finish(params)  # the same bits at every site
+print(f"loss {loss_fn(params, images, labels):.6f}")
