@@ -113,6 +113,7 @@ def gossip() -> str:
 def local_steps() -> str:
     """Returns the algorithms with steps that send nothing."""
     return algorithms(
+        algorithm(dj.send_less, ratio=200, num_steps=10_000),
         algorithm(dj.local_sgd, period=16),
         algorithm(dj.scaffold, period=16),
         algorithm(dj.slowmo, period=16),
@@ -159,11 +160,13 @@ def compressors() -> str:
         'cast("bfloat16")',
         "sign()",
         "quantize(4)",
+        "block_quantize(2)",
         "top_k(64)",
         "top_one(64)",
         "chunked_top_k(64, bits=2)",
         "cosine_top_k(32)",
         "bidirectional(sign())",
+        "bidirectional(block_quantize(2))",
         "bidirectional(top_one(64))",
     ):
         tx = dj.error_feedback(eval(call, vars(dj.compression)))
