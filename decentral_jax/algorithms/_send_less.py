@@ -64,6 +64,10 @@ def send_less(
     one worker's loss may curve that much more than the mean. Only the full strength, up
     to a ratio of 30, removes all bias.
 
+    Adam and Muon undo the division of the gradients. SGD does not, and the momentum
+    makes up for it only as far as the gradients are noisy. With SGD and an agreement
+    near 1, raise the rate by up to the divisor.
+
     The state has three float32 copies of the parameters beside the optimizer's, and
     five with `different_data`. Evaluate `dj.eval_params`, which includes the steps
     since the last exchange, and log `dj.diagnostics`.
