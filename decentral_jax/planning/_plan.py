@@ -334,9 +334,12 @@ def _advised(
             "last line of the printed plan.",
             best.name,
         )
-    note = ASSUMES_SIMILAR_DATA
-    if different_data:
-        note = SHORTER_SGD.format(network.num_workers) * ("send_less" in call)
+    if not different_data:
+        note = ASSUMES_SIMILAR_DATA
+    elif call == all_reduce.call:
+        note = ""
+    else:
+        note = SHORTER_SGD.format(network.num_workers)
     return Plan(planned, best.name, tuple(left_out), note, advice, call)
 
 

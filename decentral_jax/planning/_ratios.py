@@ -28,7 +28,7 @@ def measured_families(num_steps: int | None, different_data: bool) -> list[Famil
             f"dj.send_less(optimizer, ratio={ratio}, {options})",
             fewest_steps=ratio,  # about 15 exchanges, or 7 on different data
             compressions=2 if different_data else 1,
-            loss=f"{least:+} to " * (least != most) + f"{most:+}%",
+            loss=f"{most:+}%" if least == most else f"{least:+} to {most:+}%",
             is_advised=ratio <= HIGHEST[different_data],
         )
         families.append(family)
