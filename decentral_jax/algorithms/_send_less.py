@@ -16,7 +16,9 @@ from decentral_jax._core.checks import (
     check_trees,
     require_params,
 )
+from decentral_jax._core.numbers import fitted
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax.transforms._adaptive_momentum import clip_agreement
 from decentral_jax.transforms._local_optimizer import (
     Optimizer,
     OptimizerLike,
@@ -49,24 +51,24 @@ def send_less(
 
     The rule, for :math:`n` workers:
 
-    1. Each worker runs the optimizer on its own gradient divided by :math:`\sqrt n`,
-       which has as much noise as the mean gradient.
+    1. Each worker runs the optimizer on its own gradient times :math:`\rho`, the
+       `dj.measure_agreement` of the last exchange, clipped to :math:`[1/n, 1]`. Before
+       the first exchange, :math:`\rho = 1/n`.
     2. Every :math:`H = \lceil \text{ratio} / 15.06 \rceil` steps, the workers average
        their changes, with `dj.error_feedback` and
        `bidirectional(block_quantize(2))`. For parameters in half precision, whose
        all-reduce sends half as much, 7.53 replaces 15.06.
-    3. `dj.adaptive_momentum` lengthens the mean change, with the momentum
-       :math:`\max(0.9, 1 - H / 120)`, and fades out toward step `num_steps`.
+    3. `dj.adaptive_momentum` slowly divides the mean change by :math:`\rho`, with the
+       momentum :math:`\max(0.9, 1 - H / 120)`, and fades out toward step `num_steps`.
+
+    Adam and Muon undo the first factor, but shorten noisy steps by themselves. SGD
+    needs it to stay stable on one worker's batch, and then moves as far as with an
+    all-reduce.
 
     With `different_data`, `dj.drift_correction` comes first, with the same compressor
     and the strength :math:`\min(1, 2 / \sqrt H)`. It sends as much as the averaging, so
-    `ratio` counts twice in :math:`H`, and gradients are divided by :math:`n`, because
-    one worker's loss may curve that much more than the mean. Only the full strength, up
-    to a ratio of 30, removes all bias.
-
-    Adam and Muon undo the division of the gradients. SGD does not, and the momentum
-    makes up for it only as far as the gradients are noisy. With SGD and an agreement
-    near 1, raise the rate by up to the divisor.
+    `ratio` counts twice in :math:`H`. Only the full strength, up to a ratio of 30,
+    removes all bias.
 
     The state has three float32 copies of the parameters beside the optimizer's, and
     five with `different_data`. Evaluate `dj.eval_params`, which includes the steps
@@ -109,7 +111,7 @@ def send_less(
     compressor = compression.bidirectional(CODEC)
     feedback = transforms.error_feedback(compressor, axis_name=axis_name)
 
-    def algorithm(params: optax.Params | None) -> Optimizer:
+    def algorithm(params: optax.Params | None, scale: float | jax.Array) -> Optimizer:
         """Constructs the chain, whose period depends on the parameters' dtypes."""
         period = _period(params, ratio, num_steps, different_data)
         exchange = transforms.adaptive_momentum(
@@ -122,19 +124,20 @@ def send_less(
             period=period, exchange=exchange, axis_name=axis_name
         )
         if not different_data:
-            return optax.chain(_divide_by_workers(0.5, axis_name), local, averaging)
+            return optax.chain(_times(scale), local, averaging)
         strength = min(1.0, math.sqrt(FULL_CORRECTION / period))
         correction = transforms.drift_correction(
             compressor, period=period, strength=strength, axis_name=axis_name
         )
-        scaling = _divide_by_workers(1.0, axis_name)
-        return optax.chain(correction, scaling, local, averaging)
+        return optax.chain(correction, _times(scale), local, averaging)
 
     def init_fn(params):
-        return algorithm(params).init(params)
+        return algorithm(params, 1.0).init(params)
 
     def update_fn(updates, state, params=None, **extra_args):
-        return algorithm(params).update(updates, state, params, **extra_args)
+        agreement = transforms.diagnostics(state[-1])["agreement"]
+        scale = clip_agreement(agreement, WorkerAxis.bind(axis_name).size)
+        return algorithm(params, scale).update(updates, state, params, **extra_args)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
@@ -170,12 +173,11 @@ def _period(
     return period
 
 
-def _divide_by_workers(power: float, axis_name: AxisName) -> Optimizer:
-    """Divides gradients by a power of the number of workers."""
+def _times(scale: float | jax.Array) -> Optimizer:
+    """Multiplies gradients by a number, and keeps their dtypes."""
 
     def update_fn(updates, state, params=None, **extra_args):
         check_trees("updates", updates)
-        divisor = WorkerAxis.bind(axis_name).size ** power
-        return jax.tree.map(lambda g: g / divisor, updates), state
+        return jax.tree.map(lambda g: fitted(scale, g) * g, updates), state
 
     return optax.GradientTransformationExtraArgs(optax.init_empty_state, update_fn)

@@ -41,10 +41,6 @@ ASSUMES_SIMILAR_DATA = (
     "This plan assumes similar data on all workers.\n"
     "For different data, pass different_data=True, or --different-data to the command."
 )
-SHORTER_SGD = (
-    "With SGD, the steps of this call are up to {} times shorter if gradients have "
-    "little noise: then raise the rate."
-)
 NEEDS_SIMILAR_DATA = "on different data, local steps of Adam miss the optimum."
 OTHERS = "Other algorithms, which need tuning, and whose loss this plan does not know:"
 
@@ -334,12 +330,7 @@ def _advised(
             "last line of the printed plan.",
             best.name,
         )
-    if not different_data:
-        note = ASSUMES_SIMILAR_DATA
-    elif call == all_reduce.call:
-        note = ""
-    else:
-        note = SHORTER_SGD.format(network.num_workers)
+    note = "" if different_data else ASSUMES_SIMILAR_DATA
     return Plan(planned, best.name, tuple(left_out), note, advice, call)
 
 

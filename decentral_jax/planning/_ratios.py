@@ -6,8 +6,8 @@ from decentral_jax.planning._families import Family
 # on the best and on the worst language task of `python -m experiments quality`. The
 # keys are `different_data` and the ratio. A test compares them with results.md.
 LOSS_PERCENT = {
-    False: {30: (1.3, 2.9), 200: (2.4, 8.0), 1000: (6.1, 23.5)},
-    True: {30: (1.5, 1.5), 200: (8.7, 8.7), 1000: (25.7, 25.7)},
+    False: {30: (0.5, 2.8), 200: (2.8, 9.5), 1000: (5.9, 24.3)},
+    True: {30: (1.4, 1.4), 200: (8.2, 8.2), 1000: (25.1, 25.1)},
 }
 # The highest ratio to recommend, by `different_data`. The next one costs several times
 # as much loss, and on different data, it leaves a bias.

@@ -1,6 +1,5 @@
 """An outer step whose size follows from how well the workers agree."""
 
-import functools
 from typing import NamedTuple, cast
 
 import jax
@@ -94,13 +93,11 @@ def adaptive_momentum(
         remaining = None
         if num_exchanges is not None:
             remaining = float(num_exchanges) - count.astype(rho.dtype)
-        step = functools.partial(
-            extrapolate,
-            agreement=rho,
-            num_workers=WorkerAxis.bind(axis_name).size,
-            beta=beta,
-            remaining=remaining,
-        )
+        scale = clip_agreement(rho, WorkerAxis.bind(axis_name).size)
+
+        def step(mean, moment, params):
+            sums = projection_sums(mean, params)
+            return extrapolate(mean, moment, params, sums, scale, beta, remaining)
 
         # Many small leaves of one shape take their steps together, to compile faster.
         structure = jax.tree.structure(mean)
@@ -122,28 +119,37 @@ def adaptive_momentum(
     )
 
 
+def clip_agreement(agreement: jax.Array, num_workers: float | jax.Array) -> jax.Array:
+    """Returns the agreement between that of independent and of equal changes."""
+    return jnp.clip(agreement, 1 / num_workers, 1)
+
+
+def projection_sums(mean: jax.Array, params: jax.Array) -> jax.Array:
+    """Returns the dot products of the parameters with the mean and with themselves."""
+    mean, params = wide(mean), wide(params)
+    return jnp.stack([jnp.sum(mean * params), jnp.sum(params**2)])
+
+
 def extrapolate(
     mean: jax.Array,
     momentum: jax.Array,
     params: jax.Array,
-    *,
+    sums: jax.Array,
     agreement: jax.Array,
-    num_workers: float | jax.Array,
     beta: float | jax.Array,
     remaining: jax.Array | None,
 ) -> tuple[jax.Array, jax.Array]:
-    """Returns the step of `adaptive_momentum` for one leaf, and its new momentum."""
-    extra = 1 / jnp.clip(agreement, 1 / num_workers, 1) - 1
+    """Returns the step of `adaptive_momentum`, and its new momentum.
+
+    The arrays are one leaf, or a piece of it. `sums` is `projection_sums` of the whole
+    leaf, and `agreement` is clipped.
+    """
+    product, length = sums
+    parallel = wide(params) * (product / jnp.where(length > 0, length, 1))
+    change = fitted(1 / agreement - 1, momentum) * (wide(mean) - parallel)
     decay = fitted(beta, momentum)
-    change = fitted(extra, momentum) * _orthogonal_part(wide(mean), wide(params))
     momentum = decay * momentum + (1 - decay) * change
     fade = 1.0
     if remaining is not None:
         fade = jnp.clip((1 - decay) * fitted(remaining, momentum) / 2, 0, 1)
     return (wide(mean) + fade * momentum).astype(mean.dtype), momentum
-
-
-def _orthogonal_part(x: jax.Array, direction: jax.Array) -> jax.Array:
-    """Returns an array without its part along a direction, which may be 0."""
-    length = jnp.sum(direction**2)
-    return x - direction * (jnp.sum(x * direction) / jnp.where(length > 0, length, 1))

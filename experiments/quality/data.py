@@ -92,16 +92,22 @@ def texts(names: Sequence[str], context: int, folders: Folders, workers: int) ->
     return Data(batches, examples(np.concatenate(test)))
 
 
-def pictures(name: str, own_classes: bool, folders: Folders, workers: int) -> Data:
+def pictures(
+    name: str,
+    own_classes: bool,
+    folders: Folders,
+    workers: int,
+    batch: int = BATCH_IMAGES,
+) -> Data:
     """Divides images among the workers, at random or sorted by their labels."""
     dataset = images.load(name, folders.data)
     parts = images.partition(dataset.y_train, workers, 0 if own_classes else 100)
 
     def batches(seed, steps):
-        rng, needed = np.random.default_rng(seed), steps * BATCH_IMAGES
+        rng, needed = np.random.default_rng(seed), steps * batch
         epochs = -(-needed // parts.shape[1])
         orders = np.hstack([rng.permuted(parts, axis=1) for _ in range(epochs)])
-        drawn = orders[:, :needed].reshape(workers, steps, BATCH_IMAGES)
+        drawn = orders[:, :needed].reshape(workers, steps, batch)
         return dataset.x_train[drawn], dataset.y_train[drawn]
 
     return Data(batches, (dataset.x_test, dataset.y_test))

@@ -10,7 +10,7 @@ import optax
 import decentral_jax as dj
 from experiments.quality.data import VOCABULARY, Data, Folders, pictures, texts
 from experiments.training import optimizers
-from experiments.training.models import PatchCNN, Transformer
+from experiments.training.models import MLP, PatchCNN, Transformer
 
 RATIOS = (30, 200, 1000)
 
@@ -50,35 +50,53 @@ _IMAGES = Task(
     steps=1200,
     measure="accuracy",
 )
+_OWN_CLASSES = _IMAGES._replace(
+    model=PatchCNN(10, batch_norm=False),
+    data=partial(pictures, "mnist", True),
+    different_data=True,
+)
 
 TASKS = {
     "language": _LANGUAGE,
     "language-muon": _LANGUAGE._replace(optimizer=optimizers.muon, rate=0.02),
     "mnist": _IMAGES,
+    "mnist-large-batch": _IMAGES._replace(
+        model=MLP((32,), 10),
+        data=partial(pictures, "mnist", False, batch=128),
+        rate=0.4,
+        steps=300,
+    ),
     "fine-tuning": _LANGUAGE._replace(
         data=_language("shakespeare"), steps=300, pretraining=_LANGUAGE
     ),
-    "own-classes": _IMAGES._replace(
-        model=PatchCNN(10, batch_norm=False),
-        data=partial(pictures, "mnist", True),
-        optimizer=_LANGUAGE.optimizer,
-        rate=0.01,
-        different_data=True,
-    ),
+    "own-classes": _OWN_CLASSES._replace(optimizer=_LANGUAGE.optimizer, rate=0.01),
+    "own-classes-sgd": _OWN_CLASSES,
     "own-texts": _LANGUAGE._replace(
         data=partial(texts, ["dictionary", "shakespeare", "wikitext2"], 32),
         different_data=True,
     ),
     "language-large": _LANGUAGE._replace(
-        model=Transformer(256, width=64),
-        data=_language("dictionary", context=64),
-        held_out=True,
+        model=Transformer(256, width=64), data=_language("dictionary", context=64)
     ),
     "cifar10": _IMAGES._replace(
-        data=partial(pictures, "cifar10", False), rate=0.025, steps=600, held_out=True
+        data=partial(pictures, "cifar10", False), rate=0.025, steps=600
     ),
-    "language-16": _LANGUAGE._replace(workers=16, steps=1200, held_out=True),
-    "language-long": _LANGUAGE._replace(steps=7200, held_out=True, brief=True),
+    "language-16": _LANGUAGE._replace(workers=16, steps=1200),
+    "language-long": _LANGUAGE._replace(steps=7200, brief=True),
+    "wikipedia-4": _LANGUAGE._replace(
+        data=_language("wikitext2"),
+        optimizer=optimizers.adamw,
+        steps=1800,
+        workers=4,
+        held_out=True,
+    ),
+    "shakespeare-sgd": _LANGUAGE._replace(
+        data=_language("shakespeare"),
+        optimizer=optimizers.momentum_sgd,
+        rate=0.2,
+        steps=900,
+        held_out=True,
+    ),
 }
 
 

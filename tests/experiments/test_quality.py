@@ -109,7 +109,7 @@ def test_costs_compare_equal_seeds():
     results = {name: measured(name, losses) for name in ("language", "cifar10")}
     by_loss, by_accuracy = summary.costs(results).rows
     assert (by_loss[4], by_loss[7]) == ("+7.5 ± 3.5%", "+50.0%")
-    assert (by_accuracy[0], by_accuracy[4]) == ("cifar10 †", "-1.0 ± 0.0")
+    assert (by_accuracy[0], by_accuracy[4]) == ("cifar10", "-1.0 ± 0.0")
 
 
 def small(monkeypatch):

@@ -105,14 +105,6 @@ def misses(calls, optimizer, n, different_data):
     return {call: error for call, error in errors.items() if not error < REACHED}
 
 
-def misses_of_sgd(calls, sgd, n):
-    """On different data. For `send_less`, it follows the plan's note about the rate."""
-    assert "up to 8 times" in plan_for(different_data=True, optimizer=SGD).note
-    scaled = {call for call in calls if "send_less" in call}
-    faster = optax.sgd(lambda step: n * RATE(step))
-    return misses(calls - scaled, sgd, n, True) | misses(scaled, faster, n, True)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 3, 6, 8])
 @pytest.mark.parametrize("planned", [None, SGD, ADAM], ids=["none", "sgd", "adam"])
@@ -120,7 +112,7 @@ def test_calls_for_different_data_reach_the_optimum(n, planned):
     """With SGD and with Adam, whichever of them the plan was made for."""
     calls = all_calls(n, True, planned)
     assert len(calls) >= 4
-    assert not misses_of_sgd(calls, SGD, n)
+    assert not misses(calls, SGD, n, True)
     if planned is None:
         calls -= {FOR_SGD_ONLY}  # never printed; see the test of its warning
     assert not misses(calls, ADAM, n, True)
@@ -131,7 +123,7 @@ def test_calls_for_different_data_reach_the_optimum(n, planned):
 def test_calls_for_a_learning_rate_take_one(n):
     """With Adam in its place, they reach the optimum or raise an error."""
     calls = all_calls(n, True, 0.1)
-    assert not misses_of_sgd(calls, RATE, n)
+    assert not misses(calls, RATE, n, True)
     for_rates = {call for call in calls if "optax.sgd(optimizer)" in call}
     assert not misses(calls - for_rates, ADAM, n, True)
     for call in for_rates:

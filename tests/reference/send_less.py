@@ -81,8 +81,8 @@ def send_less(
     m <- beta m + (1 - beta) (1 / rho - 1) d_perp; x_i <- z <- z + d + phi m, where
     phi = min(1, (1 - beta) r / 2), and r exchanges remain after this one.
 
-    With different data, the optimizer gets (g_i - c_i) / n instead of g_i / sqrt(n),
-    and every H steps, c_i <- kappa (c_i + C(h_i) - mean_j C(h_j)), where h_i is the
+    The optimizer gets rho (g_i - c_i), with rho = 1/n at first. Only with different
+    data, every H steps, c_i <- kappa (c_i + C(h_i) - mean_j C(h_j)), where h_i is the
     mean of g_i - c_i over the period.
 
     Args:
@@ -104,7 +104,6 @@ def send_less(
     period = math.ceil(ratio * (2 if different_data else 1) / 15.06)
     beta = max(0.9, 1 - period / 120)
     strength = min(1, 2 / math.sqrt(period))
-    divisor = n if different_data else math.sqrt(n)
     messages = messages or [np.arange(len(x0))]
 
     z = np.array(x0, np.float64)
@@ -116,7 +115,7 @@ def send_less(
     for t in range(steps):
         G = gradients(grad_fn, t, X) - corrections
         returned = returned + G
-        M = momentum * M + G / divisor
+        M = momentum * M + G * np.clip(agreement, 1 / n, 1)
         X = X - rate(learning_rate, t) * M
         if (t + 1) % period == 0:
             if different_data:

@@ -124,15 +124,16 @@ def test_copies_in_the_state(different_data, copies, dtype):
     assert arrays == [((30, 7), jnp.float32)] * copies
 
 
-@pytest.mark.parametrize(("different_data", "divisor"), [(False, 2), (True, 4)])
-def test_the_schedule_counts_steps(different_data, divisor):
-    """Equal gradients leave nothing to compress, to correct, or to lengthen."""
+@pytest.mark.parametrize(("different_data", "period"), [(False, 2), (True, 4)])
+def test_workers_that_agree_take_the_optimizers_own_steps(different_data, period):
+    """From the first exchange on. The schedule counts steps, and not exchanges."""
     schedule = optax.linear_schedule(1.0, 0.1, 12)
     tx = dj.send_less(
         optax.sgd(schedule), ratio=30, num_steps=12, different_data=different_data
     )
     path, _ = train(tx, jnp.zeros(8), lambda t, x, g: g, np.ones((N, 8), "f4"), 12)
-    close(path[0, :, 0], -np.cumsum(schedule(np.arange(12.0))) / divisor)
+    scales = np.where(np.arange(12) < period, 1 / N, 1)
+    close(path[0, :, 0], -np.cumsum(scales * schedule(np.arange(12.0))))
 
 
 @pytest.mark.parametrize("different_data", [False, True])
@@ -243,7 +244,7 @@ def test_the_momentum_remembers_ten_exchanges_of_a_long_period():
 
 def test_weights_of_workers_count():
     """After the momentum has faded, an exchange is the weighted mean."""
-    tx = dj.send_less(2.0, ratio=15, num_steps=1)
+    tx = dj.send_less(float(N), ratio=15, num_steps=1)
     grads, weights = normal((N, 8)), np.float32([1, 2, 5, 0])
     path, _ = train(
         tx, jnp.zeros(8), lambda t, x, g: g, grads, 1, worker_weight=weights
