@@ -7,6 +7,7 @@ Clusters have their own launchers; see docs/cluster.md.
 
 `--peers 4` instead runs four processes that find each other with `dj.peers.Peer`. If a
 signal ends one of them, the others continue, and the launcher starts it again.
+`--sites 4` does the same for independent jobs, each of which is a `dj.sites.Site`.
 """
 
 import argparse
@@ -22,7 +23,11 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 
 from decentral_jax._core.version import __version__
-from decentral_jax.processes._environment import FINISHED, environment_of
+from decentral_jax.processes._environment import (
+    FINISHED,
+    environment_alone,
+    environment_of,
+)
 from decentral_jax.processes._output import Relay
 
 __all__ = ["main", "run"]
@@ -37,18 +42,26 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Parses the command line, runs the processes, and returns the code of `run`."""
     parser = _parser()
     options = parser.parse_args(arguments)
-    peers = options.peers is not None
-    number = options.peers if peers else options.processes
+    numbers = options.processes, options.peers, options.sites
+    number = next((x for x in numbers if x is not None), None)
     # argparse would name a missing option before the unknown one that was meant.
     if number is None:
         parser.error("the following arguments are required: --processes")
-    for name, least in (("processes", 1), ("peers", 1), ("devices", 1), ("grace", 0)):
+    minima = {"processes": 1, "peers": 1, "sites": 1, "devices": 1, "grace": 0}
+    for name, least in minima.items():
         value = getattr(options, name)
         if value is not None and not value >= least:
             parser.error(f"--{name} must be at least {least}, got {value:g}")
     command = [sys.executable, "-u", *["-m"] * options.m, options.script]
     command += options.arguments
-    code = run(command, number, options.devices, peers=peers, grace=options.grace)
+    code = run(
+        command,
+        number,
+        options.devices,
+        peers=options.peers is not None,
+        sites=options.sites is not None,
+        grace=options.grace,
+    )
     if sys.stdout is not None:
         try:
             sys.stdout.flush()
@@ -72,6 +85,9 @@ def _parser() -> argparse.ArgumentParser:
     numbers.add_argument(
         "--peers", type=int, help="number of processes that do not need each other"
     )
+    numbers.add_argument(
+        "--sites", type=int, help="number of jobs that share only a folder or a bucket"
+    )
     add("--devices", type=int, default=1, help="CPU devices or GPUs per process")
     add(
         "--grace",
@@ -93,6 +109,7 @@ def run(
     devices: int = 1,
     *,
     peers: bool = False,
+    sites: bool = False,
     grace: float = GRACE,
 ) -> int:
     """Runs a command in several processes that can find each other.
@@ -101,16 +118,19 @@ def run(
     `KeyboardInterrupt` in each process, as if it ran alone. The other signals reach it
     as SIGTERM. A second signal kills all processes immediately.
 
-    Each process has `devices` CPU devices or GPUs. If a signal ends one of `peers`, it
-    is started again, up to `TRIES` times in a row if it runs for less than `SOON`
-    seconds. If it then fails, the others continue without it. Processes have `grace`
-    seconds to end on their own, for example to save.
+    Each process has `devices` CPU devices or GPUs. With `sites`, processes do not know
+    of each other. If a signal ends one of `peers` or `sites`, it is started again, up
+    to `TRIES` times in a row if it runs for less than `SOON` seconds. If it then fails,
+    the others continue without it. Processes have `grace` seconds to end on their own,
+    for example to save.
 
     Returns:
       0 if all processes exit with 0; otherwise, the exit code of the first one that
       fails, or 128 plus the number of the signal that ended it or the launcher. 141 if
       the reader of the output has closed it.
     """
+    if peers and sites:
+        raise ValueError("peers and sites exclude each other: pass only one of them.")
     addresses = _free_addresses(processes if peers else 1)  # or the coordinator's
     members: list[subprocess.Popen] = []
     pipe, relay = subprocess.PIPE, Relay()
@@ -119,7 +139,10 @@ def run(
         finished.bind(("127.0.0.1", 0))
 
         def start(rank):
-            env = environment_of(addresses, processes, rank, devices, peers)
+            if sites:
+                env = environment_alone(rank, devices)
+            else:
+                env = environment_of(addresses, processes, rank, devices, peers)
             if rank < len(members):
                 env[FINISHED] = f"127.0.0.1:{finished.getsockname()[1]}"
                 # Children of the old process may still hold its port.
@@ -143,7 +166,9 @@ def run(
             if peers:
                 _say(f"watch the peers: python -m decentral_jax.peers {addresses[0]}")
             relay.start()
-            return _wait(members, received, relay, finished, start if peers else None)
+            restart = start if peers or sites else None
+            noun = "site" if sites else "peer"
+            return _wait(members, received, relay, finished, restart, noun)
         finally:
             _end(members, received, grace)
             relay.stop()
@@ -264,6 +289,7 @@ def _wait(
     relay: Relay,
     finished: socket.socket,
     start: Callable[[int], None] | None,
+    noun: str,
 ) -> int:
     """Waits for the members or a signal, and returns the exit code; see `run`."""
     began = [time.monotonic()] * len(members)
@@ -291,9 +317,9 @@ def _wait(
             tries[rank] = tries[rank] + 1 if soon else 0
             if tries[rank] > TRIES or not signaled:
                 tries[rank] = TRIES + 1
-                _say(f"peer {rank} ended with {code} again: it will not be restarted")
+                _say(f"{noun} {rank} ended with {code} again: it will not be restarted")
                 continue
-            _say(f"peer {rank} ended with {code}: restarting it")
+            _say(f"{noun} {rank} ended with {code}: restarting it")
             start(rank)
             returned.add(rank)
             began[rank], codes[rank] = time.monotonic(), None

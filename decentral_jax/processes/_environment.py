@@ -218,22 +218,33 @@ def environment_of(
 
     `addresses` has one address per peer, or that of the coordinator.
     """
-    ids = ",".join(map(str, range(rank * devices, (rank + 1) * devices)))
-    # Remove this flag, because it also sets a number of CPU devices.
-    flags = os.environ.get("XLA_FLAGS", "").split()
-    flags = [f for f in flags if "xla_force_host_platform_device_count" not in f]
-    environment = {**os.environ, "XLA_FLAGS": " ".join(flags)}
-    environment["JAX_NUM_CPU_DEVICES"] = str(devices)
     if peers:
-        kinds = ("CUDA", "ROCM", "ONEAPI")
-        gpus = {f"JAX_{kind}_VISIBLE_DEVICES": ids for kind in kinds}
         job = {PEER: str(rank), PEERS: ",".join(addresses), FINISHED: ""}
-        return environment | gpus | job
-    return environment | {
+        return environment_alone(rank, devices) | job
+    return _with_cpu_devices(devices) | {
         COORDINATOR: addresses[0],
         # By default, JAX would listen on all addresses of the machine.
         BIND: addresses[0],
-        "JAX_LOCAL_DEVICE_IDS": ids,
+        "JAX_LOCAL_DEVICE_IDS": _gpus(rank, devices),
         NUM_PROCESSES: str(processes),
         PROCESS_ID: str(rank),
     }
+
+
+def environment_alone(rank: int, devices: int) -> dict[str, str]:
+    """Returns the environment variables of a process that is a JAX job of its own."""
+    kinds = ("CUDA", "ROCM", "ONEAPI")
+    gpus = {f"JAX_{kind}_VISIBLE_DEVICES": _gpus(rank, devices) for kind in kinds}
+    return _with_cpu_devices(devices) | gpus
+
+
+def _gpus(rank: int, devices: int) -> str:
+    return ",".join(map(str, range(rank * devices, (rank + 1) * devices)))
+
+
+def _with_cpu_devices(devices: int) -> dict[str, str]:
+    # Remove this flag, because it also sets a number of CPU devices.
+    flags = os.environ.get("XLA_FLAGS", "").split()
+    flags = [f for f in flags if "xla_force_host_platform_device_count" not in f]
+    changes = {"XLA_FLAGS": " ".join(flags), "JAX_NUM_CPU_DEVICES": str(devices)}
+    return {**os.environ, **changes}
