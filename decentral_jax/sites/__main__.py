@@ -1,26 +1,27 @@
-"""Shows the last rounds of a run of sites, or exports its model.
+"""Shows or draws the rounds of a run of sites, or exports its model.
 
 `python -m decentral_jax.sites s3://bucket/run` prints who has contributed to each
-round, with their steps and metrics, and who was late or left out. It writes nothing to
-the store.
+round, with their steps, bytes, and metrics, and who was late or left out. It writes
+nothing to the store.
 """
 
 import argparse
+import contextlib
+import math
 import sys
-import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
-import jax.numpy as jnp
 import safetensors.numpy
 
 from decentral_jax._core.wording import printable
+from decentral_jax.sites import _figure, _store
 from decentral_jax.sites import _files as files
-from decentral_jax.sites import _store
-from decentral_jax.sites._log import Follower, parse_manifest
+from decentral_jax.sites._layout import Layout
+from decentral_jax.sites._log import Follower
+from decentral_jax.sites._manifest import parse_manifest
 from decentral_jax.sites._model import CommonModel
-from decentral_jax.sites._requests import Get, List, Steps
+from decentral_jax.sites._requests import Get, List, Sleep, Steps, Together
 
 POLL = 1.0  # seconds
 PATIENCE = 10.0
@@ -31,13 +32,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = _parser().parse_args(arguments)
     try:
         store = _store.open_store(options.store, create=False)
-        manifest = _store.run(_get(files.MANIFEST), store, PATIENCE)
-        if manifest is None:
-            raise ValueError(f"{options.store} holds no run: pass the address of one.")
-        if options.export:
-            _export(store, manifest, options.export)
-        else:
-            _show(store, manifest, options.last, options.follow)
+        with contextlib.closing(_store.Driver(store)) as driver:
+            driver.start(_command(options), PATIENCE).result()
     except (OSError, ValueError) as error:
         print(f"error: {printable(error)}", file=sys.stderr)
         return 1
@@ -53,13 +49,44 @@ def _parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("store", help="URL or folder of the run")
     add("--last", type=int, default=10, help="number of past rounds to show")
+    add = parser.add_mutually_exclusive_group().add_argument
     add("--follow", action="store_true", help="show new rounds until Ctrl-C")
+    add("--plot", type=Path, metavar="FILE", help="draw all rounds: .png, .svg, .pdf")
     add("--export", type=Path, metavar="FILE", help="write the model as safetensors")
     return parser
 
 
-def _get(key: str) -> Steps[bytes | None]:
-    return (yield Get(key, files.MAX_JSON_BYTES))
+def _command(options: argparse.Namespace) -> Steps[None]:
+    manifest = yield Get(files.MANIFEST, files.MAX_JSON_BYTES)
+    if manifest is None and not options.follow:
+        raise ValueError(
+            f"{options.store} holds no run: pass the address of one, or --follow to "
+            "wait for it."
+        )
+    if manifest is None:
+        print(f"{options.store} holds no run yet: waiting for one", flush=True)
+    while manifest is None:
+        yield Sleep(POLL)
+        manifest = yield Get(files.MANIFEST, files.MAX_JSON_BYTES)
+    if options.export:
+        yield from _export(manifest, _new_file("--export", options.export))
+    elif options.plot:
+        parse_manifest(manifest)
+        yield from _plot(_new_file("--plot", options.plot))
+    else:
+        yield from _show(manifest, options.last, options.follow)
+
+
+def _new_file(option: str, path: Path) -> Path:
+    path = path.expanduser()
+    if path.exists() or not path.parent.is_dir():
+        raise ValueError(f"{option} {path}: pass a new file in a folder that exists.")
+    return path
+
+
+def _record(number: int) -> Steps[files.Record | None]:
+    content = yield Get(files.record_key(number), files.MAX_JSON_BYTES)
+    return None if content is None else files.decode_record(content, number)
 
 
 def _count_rounds() -> Steps[int]:
@@ -67,26 +94,30 @@ def _count_rounds() -> Steps[int]:
     return max((x + 1 for x in numbers if x is not None), default=0)
 
 
-def _show(store: Any, manifest: bytes, last: int, follow: bool) -> None:
+def _show(manifest: bytes, last: int, follow: bool) -> Steps[None]:
     settings = parse_manifest(manifest)
-    count = _store.run(_count_rounds(), store, PATIENCE)
-    megabytes = CommonModel(settings).change_bytes / 1e6
+    count = yield from _count_rounds()
+    layout = Layout([math.prod(x["shape"]) for x in settings["leaves"].values()])
+    megabytes = sum(layout.part_bytes) / 1e6
     print(f"{count} rounds, period {settings['period']}, {megabytes:.3g} MB per change")
-    number = max(count - last, 0)
+    if number := max(count - last, 0):
+        print(f"for the rounds 0 to {number - 1}, pass --last {count}")
     while True:
-        content = _store.run(_get(files.record_key(number)), store, PATIENCE)
-        if content is not None:
-            lines = _lines(number, files.decode_record(content, number))
+        if record := (yield from _record(number)):
+            lines = _lines(number, record, megabytes)
             print(*map(printable, lines), sep="\n", flush=True)
             number += 1
+            if record.step >= (settings["num_steps"] or math.inf):
+                print("the run has reached its num_steps", flush=True)
         elif follow:
-            time.sleep(POLL)
+            yield Sleep(POLL)
         else:
             return
 
 
-def _lines(number: int, record: files.Record) -> list[str]:
-    lines = [f"round {number}, to step {record.step}"]
+def _lines(number: int, record: files.Record, megabytes: float) -> list[str]:
+    total = megabytes * len(record.changes)
+    lines = [f"round {number}, to step {record.step}, {total:.3g} MB"]
     for change in record.changes.values():
         metrics = "".join(f", {k} {v:.4g}" for k, v in change.metrics.items())
         lines.append(f"  {change.site}: {change.steps} steps{metrics}")
@@ -94,20 +125,21 @@ def _lines(number: int, record: files.Record) -> list[str]:
     return lines + [f"  {site}: late or gone" for site in record.missed]
 
 
-def _export(store: Any, manifest: bytes, path: Path) -> None:
-    path = path.expanduser()
-    if path.exists() or not path.parent.is_dir():
-        raise ValueError(f"--export {path}: pass a new file in a folder that exists.")
+def _plot(path: Path) -> Steps[None]:
+    if not path.suffix:
+        raise ValueError(f"--plot {path}: pass a file with a suffix, such as run.png.")
+    count = yield from _count_rounds()
+    records = yield Together([_record(number) for number in range(count)])
+    _figure.draw([record for record in records if record], path)
+    print(f"wrote a picture of {count} rounds to {path}")
+
+
+def _export(manifest: bytes, path: Path) -> Steps[None]:
     settings = parse_manifest(manifest)
     model = CommonModel(settings)
     follower = Follower(manifest, model, POLL)
-    _store.run(follower.start(), store, PATIENCE)
-    arrays = {
-        name: flat.reshape(leaf["shape"]).astype(jnp.dtype(leaf["dtype"]))
-        for flat, (name, leaf) in zip(
-            model.params, settings["leaves"].items(), strict=True
-        )
-    }
+    yield from follower.start(model.new_sections())
+    arrays = {name: model.leaf(k) for k, name in enumerate(settings["leaves"])}
     step = follower.position.step
     safetensors.numpy.save_file(arrays, path, metadata={"step": str(step)})
     print(f"wrote the model of step {step} to {path}")

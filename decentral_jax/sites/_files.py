@@ -2,18 +2,23 @@
 
 | name                         | content                                              |
 |------------------------------|------------------------------------------------------|
-| `manifest.json`              | format, settings, and the digest of the first model  |
-| `first/DIGEST`               | the first model                                      |
+| `manifest.json`              | format, settings, and the digests of the first model |
+| `first/DIGEST`               | a section of the first model                         |
 | `rounds/NUMBER.json`         | the record of a round; never deleted                 |
-| `changes/NUMBER/SITE.change` | a site's compressed change in that round             |
 | `changes/NUMBER/SITE.NOTICE` | empty: the site `joins`, is `ready`, or `leaves`     |
-| `snapshots/NUMBER`           | the model and the outer momentum before that round   |
+| `changes/NUMBER/SITE.change` | sealed: a `Change`, and the digests of its parts     |
+| `parts/NUMBER/SITE.K`        | part K of that change, compressed                    |
+| `merged/NUMBER/K`            | sealed: part K of the mean of more than 8 changes    |
+| `snapshots/NUMBER`           | sealed: a `Position`, and the digests of sections    |
+| `sections/NUMBER/DIGEST`     | a section of the model and the outer momentum        |
 
-Changes and snapshots are sealed: 32 bytes of SHA-256 of all that follows, 4 bytes with
-the length of a JSON header, that header, and a body of little-endian arrays.
+A digest is SHA-256. A sealed file has 32 bytes with the digest of all that follows, 4
+bytes with the length of a JSON header, that header, and a body. Numbers are
+little-endian. `_layout` says how a model is divided into parts and sections.
 """
 
 import hashlib
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from decentral_jax._core import bounded_json
@@ -23,7 +28,12 @@ FORMAT = 1
 MANIFEST = "manifest.json"
 MAX_JSON_BYTES = 64 * MIB  # of a manifest or a record
 MAX_HEADER_BYTES = 256 * KIB
-MAX_SEAL_BYTES = 32 + 4 + MAX_HEADER_BYTES
+DIGEST_BYTES = 32
+MAX_SEAL_BYTES = DIGEST_BYTES + 4 + MAX_HEADER_BYTES
+# With more changes in a round, sites download their mean, and not each of them.
+MOST_UNMERGED = 8
+
+Body = bytes | memoryview
 
 
 class Change(NamedTuple):
@@ -31,7 +41,8 @@ class Change(NamedTuple):
 
     site: str
     previous: str  # `Position.digest` of the model from which the site has started
-    steps: int
+    step: int  # of the run, as the site has counted it
+    steps: int  # that the site has taken for this change
     weight: float
     squared_norm: float  # of the change before compression
     metrics: dict[str, float]
@@ -56,24 +67,29 @@ class Position(NamedTuple):
     sites: list[str]  # whose changes that record lists
 
 
-def first_key(digest: str) -> str:
-    return f"first/{digest}"
-
-
 def record_key(number: int) -> str:
     return f"rounds/{number:010}.json"
 
 
-def changes_folder(number: int) -> str:
-    return f"changes/{number:010}"
+def of_round(folder: str, number: int) -> str:
+    """Returns the name of a round's snapshot, or of its folder of other files."""
+    return f"{folder}/{number:010}"
 
 
 def site_key(number: int, site: str, kind: str) -> str:
-    return f"{changes_folder(number)}/{site}.{kind}"
+    return f"{of_round('changes', number)}/{site}.{kind}"
+
+
+def part_key(number: int, site: str, part: int) -> str:
+    return f"{of_round('parts', number)}/{site}.{part}"
+
+
+def merged_key(number: int, part: int) -> str:
+    return f"{of_round('merged', number)}/{part}"
 
 
 def snapshot_key(number: int) -> str:
-    return f"snapshots/{number:010}"
+    return of_round("snapshots", number)
 
 
 def round_in(name: str) -> int | None:
@@ -86,13 +102,22 @@ def digest_of(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
+def join_digests(digests: Iterable[str]) -> bytes:
+    return bytes.fromhex("".join(digests))
+
+
+def split_digests(body: Body) -> list[str]:
+    starts = range(0, len(body), DIGEST_BYTES)
+    return [body[start : start + DIGEST_BYTES].hex() for start in starts]
+
+
 def to_json(value: Any) -> bytes:
     return bounded_json.dumps(value, MAX_JSON_BYTES).encode()
 
 
-def seal(header: Change | Position, body: bytes) -> bytes:
-    """Returns the content of a change or a snapshot."""
-    text = bounded_json.dumps(header._asdict(), MAX_HEADER_BYTES).encode()
+def seal(header: dict[str, Any], body: bytes) -> bytes:
+    """Returns the content of a sealed file."""
+    text = bounded_json.dumps(header, MAX_HEADER_BYTES).encode()
     start = len(text).to_bytes(4, "little") + text
     checksum = hashlib.sha256(start)
     checksum.update(body)
@@ -101,19 +126,25 @@ def seal(header: Change | Position, body: bytes) -> bytes:
 
 def unseal(content: bytes) -> tuple[Any, memoryview]:
     """Returns the header and the body, or raises a `ValueError` if they are damaged."""
-    rest = memoryview(content)[32:]
-    if hashlib.sha256(rest).digest() != content[:32]:
+    if not is_intact(content):
         raise ValueError("its checksum does not match")
+    rest = memoryview(content)[DIGEST_BYTES:]
     end = 4 + int.from_bytes(rest[:4], "little")
     return bounded_json.loads(bytes(rest[4:end]), MAX_HEADER_BYTES), rest[end:]
+
+
+def is_intact(content: bytes) -> bool:
+    """Returns whether a sealed file is as it was written."""
+    rest = memoryview(content)[DIGEST_BYTES:]
+    return hashlib.sha256(rest).digest() == content[:DIGEST_BYTES]
 
 
 def as_change(fields: Any) -> Change:
     """Converts parsed JSON, or raises a `ValueError`."""
     try:
-        site, previous, steps, weight, squared_norm, metrics = Change(**fields)
+        site, previous, step, steps, weight, squared_norm, metrics = Change(**fields)
         numbers = {name: float(value) for name, value in metrics.items()}
-        sizes = int(steps), float(weight), float(squared_norm)
+        sizes = int(step), int(steps), float(weight), float(squared_norm)
         return Change(str(site), str(previous), *sizes, numbers)
     except (TypeError, AttributeError, OverflowError) as error:
         raise ValueError(f"it describes no change: {error}") from None

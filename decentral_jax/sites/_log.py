@@ -1,65 +1,71 @@
-"""Reading a run: its manifest, its snapshots, and its log of rounds.
+"""Reading a run: its snapshots, and its log of rounds.
 
-Like `_member`, this module has no sockets, threads, clocks, or arrays; see `_requests`.
+Like all of the protocol, this module has no sockets, threads, clocks, or arrays; see
+`_requests`.
 """
 
+import logging
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Protocol
 
-from decentral_jax._core import bounded_json
 from decentral_jax.sites import _files as files
-from decentral_jax.sites._files import Change, Position, Record
-from decentral_jax.sites._requests import Get, List, Sleep, Steps
+from decentral_jax.sites._files import Body, Change, Position, Record
+from decentral_jax.sites._manifest import parse_manifest
+from decentral_jax.sites._requests import Get, List, Sleep, Steps, Together
+from decentral_jax.sites._transfers import TRIES, Sections, download_sections
 
-# How often to ask again for something that a store must show sooner or later.
-TRIES = 120
+logger = logging.getLogger(__package__)
 
-Body = bytes | memoryview
+LONG_REPLAY = 40  # rounds, twice as many as from one snapshot to the next
 
 
 class Model(Protocol):
     """The common model and the state of its outer step."""
 
-    change_bytes: int  # length of the body of every change
-    snapshot_bytes: int
+    part_bytes: list[int]  # length of each part of a change
+    merged_bytes: list[int]  # and of the mean of many changes
+    section_bytes: int  # at most
 
-    def dump(self) -> bytes:
-        """Returns the body of a snapshot."""
+    def new_sections(self) -> Sections:
+        """Returns room for a model, which is empty."""
         ...
 
-    def load(self, body: Body) -> None:
-        """Replaces the state by a first model, or the body of a snapshot."""
+    def dump(self) -> Sections:
+        """Returns a copy of the state."""
         ...
 
-    def is_finite(self, body: Body) -> bool:
-        """Returns whether all numbers of a change are finite."""
+    def load(self, sections: Sections) -> None:
+        """Replaces the state by such a copy, or by a first model."""
         ...
 
-    def apply(self, changes: Sequence[tuple[Change, Body]], step: int) -> None:
-        """Takes the outer step of a round that ends at this step of the run."""
+    def is_finite(self, part: int, body: Body) -> bool:
+        """Returns whether all numbers in a part of a change are finite."""
         ...
 
+    def merge(
+        self, changes: Sequence[Change], part: int, bodies: Sequence[Body]
+    ) -> bytes:
+        """Returns a part of the mean of the changes. An empty body counts as 0."""
+        ...
 
-def parse_manifest(content: bytes) -> dict[str, Any]:
-    """Returns the fields of a manifest, or raises a `ValueError` with a remedy."""
-    try:
-        manifest = bounded_json.loads(content, files.MAX_JSON_BYTES)
-        number = manifest["format"]
-    except (ValueError, TypeError, KeyError):
-        raise ValueError(
-            f"{files.MANIFEST} at this address is not that of a run of sites: pass the "
-            "address of a run, or an empty folder or prefix for a new one."
-        ) from None
-    if number != files.FORMAT:
-        raise ValueError(
-            f"the run has format {number!r}, and this version of decentral_jax reads "
-            f"format {files.FORMAT}: install the version that has written it."
-        )
-    return manifest
+    def apply(
+        self, changes: Sequence[Change], parts: Sequence[Sequence[Body]], step: int
+    ) -> None:
+        """Takes the outer step of a round that ends at this step of the run.
+
+        `parts[k]` has part k of each change.
+        """
+        ...
+
+    def apply_merged(
+        self, changes: Sequence[Change], parts: Sequence[Body], step: int
+    ) -> None:
+        """Takes that step with the results of `merge`."""
+        ...
 
 
 class Follower:
-    """Keeps a model up to date with the log.
+    """Keeps a model up to date with the log, and writes nothing.
 
     Args:
       manifest: Content of the run's manifest.
@@ -72,34 +78,34 @@ class Follower:
         self.position = Position(0, 0, files.digest_of(manifest), [])
         self._first = parse_manifest(manifest)["first"]
         self._poll = poll
-        # Changes of the present round that have been downloaded, by their digests.
-        self._downloaded: dict[str, bytes] = {}
+        self._downloaded: dict[str, bytes] = {}  # files of the present round, by key
 
-    def start(self) -> Steps[None]:
-        """Loads the run's present model."""
-        if not (yield from self._load_later_snapshot()):
-            key = files.first_key(self._first)
-            content = yield Get(key, self.model.snapshot_bytes)
-            if content is None or files.digest_of(content) != self._first:
-                raise ValueError(
-                    f"{key} of the run is missing or damaged, and there is no "
-                    "snapshot: restore it from a copy, or start a new run at another "
-                    "address."
-                )
-            self.model.load(content)
+    def start(self, guess: Sections) -> Steps[None]:
+        """Loads the run's present model; `guess` may have sections of its first one."""
+        is_loaded = yield from self._load_later_snapshot()
+        if not (is_loaded or (yield from self._load("first", self._first, guess))):
+            raise ValueError(
+                "the first model of the run is missing or damaged, and there is no "
+                "snapshot: restore the folder first from a copy, or start a new run at "
+                "another address."
+            )
         yield from self.catch_up()
 
     def catch_up(self) -> Steps[None]:
         """Applies all records that exist."""
+        start = self.position.round
         while (content := (yield from self._get_record())) is not None:
+            if self.position.round - start >= LONG_REPLAY:
+                start = self.position.round
+                logger.warning(
+                    "this site still replays old rounds, now round %d. If its link is "
+                    "too slow to gain on the others, the run needs a longer period",
+                    start,
+                )
             yield from self._follow(content)
 
     def _get_record(self) -> Steps[bytes | None]:
         return (yield Get(files.record_key(self.position.round), files.MAX_JSON_BYTES))
-
-    def _get_change(self, site: str) -> Steps[bytes | None]:
-        key = files.site_key(self.position.round, site, "change")
-        return (yield Get(key, self.model.change_bytes + files.MAX_SEAL_BYTES))
 
     def _follow(self, content: bytes) -> Steps[Record]:
         """Applies the present round's record, or skips it by a later snapshot."""
@@ -110,13 +116,10 @@ class Follower:
                 f"{files.record_key(number)} does not continue the rounds before it, "
                 "so files of two runs are mixed: start a new run at an empty address."
             )
+        is_merged = len(record.changes) > files.MOST_UNMERGED
+        apply = self._apply_merged if is_merged else self._apply_changes
         for _ in range(TRIES):
-            if (yield from self._download(record)):
-                changes = [
-                    (change, files.unseal(self._downloaded[digest])[1])
-                    for digest, change in record.changes.items()
-                ]
-                self.model.apply(changes, record.step)
+            if (yield from apply(record)):
                 sites = [change.site for change in record.changes.values()]
                 digest = files.digest_of(content)
                 self._move_to(Position(number + 1, record.step, digest, sites))
@@ -126,44 +129,159 @@ class Follower:
                 return record
             yield Sleep(self._poll)
         raise ValueError(
-            f"a change in {files.changes_folder(number)} of the run is missing or "
-            "damaged, and there is no later snapshot: restore it from a copy, or start "
-            "this site again when a running one has written a snapshot."
+            f"a change of round {number} of the run is missing or damaged, and there "
+            "is no later snapshot: restore it from a copy, or start this site again "
+            "when a running one has written a snapshot."
         )
 
-    def _download(self, record: Record) -> Steps[bool]:
-        """Fetches the changes that a record lists; returns whether all are intact."""
-        for digest, change in record.changes.items():
-            if digest not in self._downloaded:
-                content = yield from self._get_change(change.site)
-                if content is None or files.digest_of(content) != digest:
-                    return False
-                self._downloaded[digest] = content
+    def _move_to(self, position: Position) -> None:
+        self.position = position
+        self._downloaded = {}
+
+    # Changes
+
+    def _download(self, key: str, max_bytes: int) -> Steps[bytes | None]:
+        if key not in self._downloaded:
+            if (content := (yield Get(key, max_bytes))) is None:
+                return None
+            self._downloaded[key] = content
+        return self._downloaded[key]
+
+    def _verified(self, key: str, digest: str, max_bytes: int) -> Steps[bytes | None]:
+        """Returns a file; None if it is missing, and b"" if it is damaged."""
+        content = yield from self._download(key, max_bytes)
+        if content is not None and files.digest_of(content) != digest:
+            del self._downloaded[key]
+            return b""
+        return content
+
+    @property
+    def _max_change_bytes(self) -> int:
+        return files.MAX_SEAL_BYTES + files.DIGEST_BYTES * len(self.model.part_bytes)
+
+    def _get_part(self, site: str, part: int, digest: str) -> Steps[bytes | None]:
+        """Returns a part of a change; None if it is missing, and b"" if unsound."""
+        key = files.part_key(self.position.round, site, part)
+        length = self.model.part_bytes[part]
+        body = yield from self._verified(key, digest, length)
+        if body and not (len(body) == length and self.model.is_finite(part, body)):
+            return b""
+        return body
+
+    def _digests_of_parts(self, record: Record) -> Steps[dict[str, list[str]] | None]:
+        """Reads the listed changes' files; None unless all of them are intact."""
+        sites = [change.site for change in record.changes.values()]
+        keys = [files.site_key(self.position.round, site, "change") for site in sites]
+        contents = yield Together(
+            [
+                self._verified(key, digest, self._max_change_bytes)
+                for key, digest in zip(keys, record.changes, strict=True)
+            ]
+        )
+        if not all(contents):
+            return None
+        lists = [files.split_digests(files.unseal(x)[1]) for x in contents]
+        return dict(zip(sites, lists, strict=True))
+
+    def _get_parts(self, digests: dict[str, list[str]], part: int) -> Steps[list]:
+        """Returns the results of `_get_part` for one part of several changes."""
+        reads = [self._get_part(site, part, x[part]) for site, x in digests.items()]
+        return (yield Together(reads))
+
+    def _get_all_parts(self, digests: dict[str, list[str]]) -> Steps[list[list]]:
+        """Returns the results of `_get_parts` for each part."""
+        parts = range(len(self.model.part_bytes))
+        return (yield Together([self._get_parts(digests, k) for k in parts], width=4))
+
+    def _apply_changes(self, record: Record) -> Steps[bool]:
+        """Takes the outer step, unless a change is missing or damaged."""
+        if (digests := (yield from self._digests_of_parts(record))) is None:
+            return False
+        parts = yield from self._get_all_parts(digests)
+        if not all(map(all, parts)):
+            return False
+        self.model.apply([*record.changes.values()], parts, record.step)
         return True
+
+    # Means of many changes
+
+    def _apply_merged(self, record: Record) -> Steps[bool]:
+        """Takes the outer step, and adds sites with damaged parts to `left_out`."""
+        merged = [x for x in (yield from self._collect_merged(record)) if x]
+        if len(merged) < len(self.model.part_bytes):
+            return False
+        headers, parts = zip(*map(files.unseal, merged), strict=True)
+        self.model.apply_merged([*record.changes.values()], parts, record.step)
+        for header in headers:
+            record.left_out.update(dict.fromkeys(header["without"], "partly damaged"))
+        return True
+
+    def _collect_merged(self, record: Record) -> Steps[list[bytes | None]]:
+        """Returns the results of `_merged` for each part."""
+        parts = range(len(self.model.part_bytes))
+        return (yield Together([self._merged(record, k) for k in parts], width=2))
+
+    def _merged(self, record: Record, part: int) -> Steps[bytes | None]:
+        """Reads a part of the mean, or computes it; None if changes are missing."""
+        key = files.merged_key(self.position.round, part)
+        limit = self.model.merged_bytes[part] + files.MAX_SEAL_BYTES
+        content = yield Get(key, limit)
+        if content is None and (own := (yield from self._merge(record, part))):
+            content = yield from self._publish(key, own, limit)
+        if content is None or files.is_intact(content):
+            return content
+        return (yield from self._merge(record, part))
+
+    def _merge(self, record: Record, part: int) -> Steps[bytes | None]:
+        if (digests := (yield from self._digests_of_parts(record))) is None:
+            return None
+        bodies = yield from self._get_parts(digests, part)
+        for site in digests:
+            self._downloaded.pop(files.part_key(self.position.round, site, part), None)
+        # A missing part has been deleted with its round, and must not count as 0.
+        if None in bodies:
+            return None
+        without = [site for site, body in zip(digests, bodies, strict=True) if not body]
+        mean = self.model.merge([*record.changes.values()], part, bodies)
+        return files.seal({"without": without}, mean)
+
+    def _publish(self, key: str, content: bytes, max_bytes: int) -> Steps[bytes]:
+        """Returns the content that counts. A site offers its own to the others."""
+        yield from ()
+        return content
+
+    # Snapshots
 
     def _load_later_snapshot(self) -> Steps[bool]:
         """Loads the latest intact snapshot, if it is ahead of the model."""
         numbers = filter(None, map(files.round_in, (yield List("snapshots"))))
-        limit = self.model.snapshot_bytes + files.MAX_SEAL_BYTES
         for number in sorted(numbers, reverse=True):
             if number <= self.position.round:
                 break
-            if self._load((yield Get(files.snapshot_key(number), limit)), number):
+            content = yield Get(files.snapshot_key(number), files.MAX_JSON_BYTES)
+            room = self.model.new_sections()
+            if (yield from self._load_snapshot(content or b"", number, room)):
                 return True
         return False
 
-    def _load(self, content: bytes | None, number: int) -> bool:
-        """Loads the snapshot before a round, unless it is missing or damaged."""
+    def _load_snapshot(
+        self, content: bytes, number: int, guess: Sections
+    ) -> Steps[bool]:
+        """Loads the snapshot before a round, unless it is incomplete or damaged."""
         try:
-            header, body = files.unseal(content or b"")
+            header, body = files.unseal(content)
             position = Position(**header)
         except (ValueError, TypeError):
             return False
-        if position.round != number or len(body) != self.model.snapshot_bytes:
-            return False
-        self.model.load(body)
-        self._move_to(position)
-        return True
+        folder, digests = files.of_round("sections", number), files.split_digests(body)
+        if position.round == number and (yield from self._load(folder, digests, guess)):
+            self._move_to(position)
+            return True
+        return False
 
-    def _move_to(self, position: Position) -> None:
-        self.position, self._downloaded = position, {}
+    def _load(self, folder: str, digests: list[str], guess: Sections) -> Steps[bool]:
+        limit = self.model.section_bytes
+        if not (yield from download_sections(folder, digests, limit, guess)):
+            return False
+        self.model.load(guess)
+        return True

@@ -5,26 +5,23 @@ and obeys it, so clocks and late listings affect only who is in it.
 """
 
 import math
+import random
 import statistics
-from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from collections.abc import Iterable
+from typing import NamedTuple, Protocol
 
 from decentral_jax.sites import _files as files
+from decentral_jax.sites import _snapshots
 from decentral_jax.sites._files import Change, Record
-from decentral_jax.sites._log import TRIES, Follower, Model, parse_manifest
-from decentral_jax.sites._requests import (
-    Create,
-    Delete,
-    Exists,
-    Get,
-    List,
-    Sleep,
-    Steps,
-)
+from decentral_jax.sites._log import Follower, Model
+from decentral_jax.sites._requests import Create, List, Sleep, Steps, Together
+from decentral_jax.sites._transfers import Sections, decide, upload
 
-# A change is left out if it is this many times longer than the median one. Lengths are
-# divided by the root of the steps, by which noise grows.
+# A change is left out if it is this many times longer than the median one, both per
+# step, by which progress grows, and per root of the steps, by which noise grows.
 OUTLIER = 20.0
+# Seconds from which the pauses of a waiting site double, until they reach `poll`.
+FIRST_PAUSE = 0.02
 
 
 class Timing(NamedTuple):
@@ -35,88 +32,12 @@ class Timing(NamedTuple):
     poll: float
 
 
-def check_store(site: str) -> Steps[None]:
-    """Checks that the store keeps the first of two writes, on which all else relies."""
-    key = f"probes/{site}"
-    yield from _upload(key, b"first", poll=1.0)
-    yield Create(key, b"other")
-    content = yield Get(key, len(b"first"))
-    yield Delete(key)
-    if content != b"first":
-        raise OSError(
-            "the store overwrites files that must be created only once: use one with "
-            "conditional writes, such as S3, GCS, Azure, or a folder with hard links."
-        )
+class Compressor(Protocol):
+    """Makes the parts of a site's change, each just before its upload."""
 
-
-def agree_on_manifest(
-    settings: dict[str, Any], first_model: Callable[[], bytes], poll: float
-) -> Steps[bytes]:
-    """Returns the run's manifest, and begins the run if there is none.
-
-    Raises:
-      ValueError: If the run has other settings.
-    """
-    content = yield Get(files.MANIFEST, files.MAX_JSON_BYTES)
-    if content is None:
-        # The model comes first, so that no manifest names one that does not exist.
-        model = first_model()
-        digest = files.digest_of(model)
-        yield from _upload(files.first_key(digest), model, poll)
-        proposal = files.to_json({"format": files.FORMAT, **settings, "first": digest})
-        content = yield from _decide(files.MANIFEST, proposal, poll)
-        if parse_manifest(content)["first"] != digest:
-            yield Delete(files.first_key(digest))
-    manifest = parse_manifest(content)
-    for name, value in settings.items():
-        if manifest.get(name) != value:
-            raise ValueError(
-                f"{_difference(name, manifest.get(name), value)}: use the run's "
-                "settings and model, or start a new run at another address."
-            )
-    return content
-
-
-def _difference(name: str, theirs: Any, ours: Any) -> str:
-    if isinstance(theirs, dict) and isinstance(ours, dict):
-        key = next(k for k in (*theirs, *ours) if theirs.get(k) != ours.get(k))
-        return _difference(f"{name} {key}", theirs.get(key), ours.get(key))
-    return f"the run has {name} = {theirs!r}, and this site {ours!r}"
-
-
-def _upload(key: str, content: bytes, poll: float) -> Steps[None]:
-    """Writes a file that nobody else writes, or only with equivalent content."""
-    for _ in range(TRIES):
-        yield Create(key, content)
-        if (yield Exists(key)):
-            return
-        yield Sleep(poll)
-    raise _not_kept(key)
-
-
-def _decide(
-    key: str, proposal: bytes, poll: float, max_bytes: int = files.MAX_JSON_BYTES
-) -> Steps[bytes]:
-    """Returns the content of a key: the first proposal that any site has made."""
-    for _ in range(TRIES):
-        yield Create(key, proposal)
-        if (content := (yield Get(key, max_bytes))) is not None:
-            return content
-        yield Sleep(poll)
-    raise _not_kept(key)
-
-
-def _not_kept(key: str) -> OSError:
-    return OSError(
-        f"the store has not kept {key} after {TRIES} writes: check its rules for "
-        "deleting files, and start this site again."
-    )
-
-
-def _sites(names: Iterable[str], kind: str) -> set[str]:
-    """Returns the sites that have a file of a kind among listed names."""
-    parts = (name.rpartition(".") for name in names)
-    return {site for site, _, suffix in parts if suffix == kind}
+    def __call__(self, part: int, /) -> tuple[bytes, float]:
+        """Returns a part, and its squared norm before compression."""
+        ...
 
 
 class Member(Follower):
@@ -131,36 +52,38 @@ class Member(Follower):
 
     def __init__(self, site: str, manifest: bytes, model: Model, timing: Timing):
         super().__init__(manifest, model, timing.poll)
-        self.site, self._timing = site, timing
+        self.site = site
+        self._timing = timing
 
-    def join(self) -> Steps[None]:
+    def join(self, guess: Sections) -> Steps[None]:
         """Loads the present model. Only in the first round do others wait for it."""
-        yield from self.start()
+        yield from self.start(guess)
         if self.position.round == 0:
             yield from self._notify("joins")
 
     def leave(self) -> Steps[None]:
-        """Tells the others not to wait for this site."""
-        yield from self._notify("leaves")
+        """Tells the others not to wait, also if an exchange was under way."""
+        for number in self.position.round, self.position.round + 1:
+            yield Create(files.site_key(number, self.site, "leaves"), b"")
 
     def others_are_ready(self) -> Steps[bool]:
         """Returns whether a quorum has ended its local steps of this round."""
-        names = yield List(files.changes_folder(self.position.round))
+        names = yield List(files.of_round("changes", self.position.round))
         return len(_sites(names, "ready")) >= self._timing.quorum
 
-    def contribute(self, change: Change, body: bytes) -> Steps[Record]:
+    def contribute(self, change: Change, compress: Compressor) -> Steps[Record]:
         """Offers a change, and returns the record of its round, with or without it.
 
-        Afterward, the model is the run's present one.
+        It fills in `previous` and `squared_norm`. Afterward, the model is the run's
+        present one.
         """
         content = yield from self._get_record()
         if content is None:
             yield from self._notify("ready")
-            key = files.site_key(self.position.round, self.site, "change")
-            sealed = files.seal(change, body)
-            yield from _upload(key, sealed, self._poll)
-            self._downloaded[files.digest_of(sealed)] = sealed
-            content = yield from self._await_record({self.site: sealed})
+            # Uploads and downloads share the time, since links have two directions.
+            changes: dict[str, bytes] = {}
+            parts = [self._deliver(change, compress, changes), self._await(changes)]
+            _, content = yield Together(parts)
         record = yield from self._follow(content)
         yield from self.catch_up()
         # Without this notice, a site that is a little late would always be late.
@@ -170,101 +93,180 @@ class Member(Follower):
 
     def finish(self) -> Steps[None]:
         """Replaces the model by this round's snapshot, so that all have its bits."""
-        number = self.position.round
-        key, snapshot = files.snapshot_key(number), self.snapshot()
-        limit = self.model.snapshot_bytes + files.MAX_SEAL_BYTES
-        if not self._load(
-            (yield from _decide(key, snapshot, self._poll, limit)), number
-        ):
+        number, sections = self.position.round, self.model.dump()
+        content = yield from _snapshots.write(
+            self.site, self.position, sections, self._poll
+        )
+        if not (yield from self._load_snapshot(content, number, sections)):
             raise ValueError(
-                f"{key} of the run is damaged: delete it, and start this site again."
+                f"{files.snapshot_key(number)} of the run is damaged: delete it and "
+                f"{files.of_round('sections', number)}, and start this site again."
             )
-
-    def snapshot(self) -> bytes:
-        """Returns the content of a snapshot of the present model."""
-        return files.seal(self.position, self.model.dump())
 
     def _notify(self, notice: str) -> Steps[None]:
         yield Create(files.site_key(self.position.round, self.site, notice), b"")
 
-    def _await_record(self, fetched: dict[str, bytes]) -> Steps[bytes]:
+    def _deliver(
+        self, change: Change, compress: Compressor, changes: dict[str, bytes]
+    ) -> Steps[None]:
+        """Uploads the parts of a change, then its own file, and adds that to these."""
+        number = self.position.round
+
+        def send(part: int) -> Steps[tuple[str, float]]:
+            key = files.part_key(number, self.site, part)
+            body, squared_norm = compress(part)
+            self._downloaded[key] = body
+            yield from upload(key, body, self._poll)
+            return files.digest_of(body), squared_norm
+
+        sent = yield Together([send(k) for k in range(len(self.model.part_bytes))])
+        digests, norms = zip(*sent, strict=True)
+        change = change._replace(previous=self.position.digest, squared_norm=sum(norms))
+        content = files.seal(change._asdict(), files.join_digests(digests))
+        key = files.site_key(number, self.site, "change")
+        yield from upload(key, content, self._poll)
+        changes[self.site] = self._downloaded[key] = content
+
+    def _await(self, changes: dict[str, bytes]) -> Steps[bytes]:
         """Returns the record of the round, and proposes one when it is time.
 
-        That is when a quorum has delivered, and either all expected sites have, or the
-        grace time has passed since. Sites propose in turns, which spares the store.
+        That is when this site and a quorum have delivered, and either all expected
+        sites have, or the grace time has passed since. Sites propose in turns, which
+        spares the store. `changes` collects the files of the changes, by site.
         """
         quorum, grace, poll = self._timing
         number, deadline = self.position.round, math.inf
         now = yield Sleep(0.0)
+        pause = FIRST_PAUSE
         while (content := (yield from self._get_record())) is None:
-            names = yield List(files.changes_folder(number))
-            delivered = _sites(names, "change") | {self.site}
+            names = yield List(files.of_round("changes", number))
+            unread = _sites(names, "change") - {self.site, *changes}
+            yield Together([self._read_change(x, changes) for x in sorted(unread)])
             expected = {*self.position.sites, *_sites(names, "joins")}
-            missing = expected - delivered - _sites(names, "leaves")
-            # Downloads need not wait for the last site.
-            for site in sorted(delivered - fetched.keys()):
-                if (change := (yield from self._get_change(site))) is not None:
-                    fetched[site] = self._downloaded[files.digest_of(change)] = change
-            if len(fetched) >= quorum:
-                turn = poll * sorted(fetched).index(self.site)
+            missing = expected - changes.keys() - _sites(names, "leaves")
+            if self.site in changes and len(changes) >= quorum:
+                turn = poll * sorted(changes).index(self.site)
                 deadline = min(deadline, now + turn + (grace if missing else 0.0))
             if now >= deadline:
-                proposal = files.encode_record(self._proposal(fetched, missing))
-                return (yield from _decide(files.record_key(number), proposal, poll))
-            now = yield Sleep(poll)
+                record = yield from self._proposal(dict(changes), missing)
+                key = files.record_key(number)
+                return (yield from decide(key, files.encode_record(record), poll))
+            senders = expected | _sites(names, "ready")
+            is_few = len(senders) <= files.MOST_UNMERGED
+            was_busy = is_few and (yield from self._download_ahead(senders))
+            pause = min(2 * pause, poll)
+            now = yield Sleep(0.0 if was_busy else pause)
         return content
 
-    def _proposal(self, fetched: dict[str, bytes], missing: set[str]) -> Record:
+    def _read_change(self, site: str, changes: dict[str, bytes]) -> Steps[None]:
+        key = files.site_key(self.position.round, site, "change")
+        content = yield from self._download(key, self._max_change_bytes)
+        if content is not None:
+            changes[site] = content
+
+    def _download_ahead(self, sites: set[str]) -> Steps[bool]:
+        """Downloads the parts that have appeared; returns whether there were any."""
+        number = self.position.round
+        folder = files.of_round("parts", number)
+        listed = {f"{folder}/{name}" for name in (yield List(folder))}
+        reads = [
+            self._download(key, length)
+            for part, length in enumerate(self.model.part_bytes)
+            for site in sorted(sites)
+            if (key := files.part_key(number, site, part)) in listed
+            and key not in self._downloaded
+        ]
+        # Many connections, since each one is slow while uploads delay its ACKs.
+        return any((yield Together(reads, width=24)))
+
+    def _proposal(self, contents: dict[str, bytes], missing: set[str]) -> Steps[Record]:
         """Returns a record that lists the sound changes among these."""
-        changes, left_out, steps = {}, {}, [0]
-        for site, content in sorted(fetched.items()):
+        changes, digests, left_out, step = {}, {}, {}, self.position.step
+        for site, content in sorted(contents.items()):
             try:
                 header, body = files.unseal(content)
                 change = files.as_change(header)
             except ValueError:
                 left_out[site] = "damaged"
                 continue
-            fits = change.site == site and len(body) == self.model.change_bytes
-            if not fits or change.previous != self.position.digest:
+            digests[site] = files.split_digests(body)
+            fits = len(digests[site]) == len(self.model.part_bytes)
+            if not fits or change[:2] != (site, self.position.digest):
                 left_out[site] = "of another model"
                 continue
             # Even the steps of diverged sites count, so that their loops end.
-            steps.append(change.steps)
-            numbers = change.weight, change.squared_norm
-            if all(0 <= x < math.inf for x in numbers) and self.model.is_finite(body):
-                changes[files.digest_of(content)] = change
+            step = max(step, change.step)
+            if all(0 <= x < math.inf for x in (change.weight, change.squared_norm)):
+                changes[site] = change
             else:
                 left_out[site] = "not finite"
-        for digest in _outliers(changes):
-            left_out[changes.pop(digest).site] = "too large"
-        step = self.position.step + max(steps)
-        return Record(self.position.digest, step, changes, left_out, sorted(missing))
+        too_large = _outliers(changes.values(), 1) & _outliers(changes.values(), 0.5)
+        left_out |= dict.fromkeys(sorted(too_large), "too large")
+        sound = [site for site in changes if site not in left_out]
+        # Of many changes, nobody reads all parts: whoever merges one checks it.
+        if len(sound) <= files.MOST_UNMERGED:
+            parts = yield from self._get_all_parts({x: digests[x] for x in sound})
+            for bodies in parts:
+                pairs = zip(sound, bodies, strict=True)
+                left_out |= {site: "damaged" for site, body in pairs if not body}
+        listed = {
+            files.digest_of(contents[site]): changes[site]
+            for site in sound
+            if site not in left_out
+        }
+        return Record(self.position.digest, step, listed, left_out, sorted(missing))
+
+    def _collect_merged(self, record: Record) -> Steps[list[bytes | None]]:
+        """Merges this site's parts, and waits for the others'.
+
+        The listed sites take the parts in turn. When no part has come for the grace
+        time, each site merges those that are still missing.
+        """
+        sites = [change.site for change in record.changes.values()]
+        number, parts = self.position.round, range(len(self.model.part_bytes))
+        folder = files.of_round("merged", number)
+        merged: dict[int, bytes | None] = {}
+
+        def collect(wanted: list[int], width: int) -> Steps[None]:
+            reads = [self._merged(record, k) for k in wanted]
+            merged.update(zip(wanted, (yield Together(reads, width)), strict=True))
+
+        # With fewer parts than sites, the work moves on from round to round.
+        own = [k for k in parts if sites[(k + number) % len(sites)] == self.site]
+        yield from collect(own, width=2)
+        now = last_arrival = yield Sleep(0.0)
+        while missing := [k for k in parts if k not in merged]:
+            names = set((yield List(folder)))
+            if listed := [k for k in missing if str(k) in names]:
+                yield from collect(listed, width=8)
+                now = last_arrival = yield Sleep(0.0)
+            elif now - last_arrival >= self._timing.grace:
+                # In its own order, a site finds most parts done by the others.
+                random.Random(self.site).shuffle(missing)
+                yield from collect(missing, width=1)
+            else:
+                now = yield Sleep(self._poll)
+        return [merged[k] for k in parts]
+
+    def _publish(self, key: str, content: bytes, max_bytes: int) -> Steps[bytes]:
+        return (yield from decide(key, content, self._poll, max_bytes))
 
 
-def _outliers(changes: dict[str, Change]) -> list[str]:
-    """Returns the digests of changes that are far longer than most."""
+def _sites(names: Iterable[str], kind: str) -> set[str]:
+    """Returns the sites that have a file of a kind among listed names."""
+    parts = (name.rpartition(".") for name in names)
+    return {site for site, _, suffix in parts if suffix == kind}
+
+
+def _outliers(changes: Iterable[Change], power: float) -> set[str]:
+    """Returns the sites whose changes, by a power of their steps, are far too long."""
     lengths = {
-        digest: math.sqrt(change.squared_norm / max(change.steps, 1))
-        for digest, change in changes.items()
+        change.site: math.sqrt(change.squared_norm) / max(change.steps, 1) ** power
+        for change in changes
         if change.squared_norm > 0
     }
     # Of two changes, neither is the usual one.
     if len(lengths) < 3:
-        return []
+        return set()
     usual = statistics.median(lengths.values())
-    return [digest for digest, length in lengths.items() if length > OUTLIER * usual]
-
-
-def save_snapshot(number: int, content: bytes, poll: float) -> Steps[None]:
-    """Writes a snapshot, and deletes what precedes the one before it.
-
-    Two snapshots remain, in case one is damaged. Records stay: otherwise, a site that
-    has slept could decide an old round again.
-    """
-    yield from _upload(files.snapshot_key(number), content, poll)
-    numbers = filter(None, map(files.round_in, (yield List("snapshots"))))
-    oldest_kept = max((x for x in numbers if x < number), default=0)
-    for folder in "changes", "snapshots":
-        for name in (yield List(folder)):
-            if (found := files.round_in(name)) is not None and found < oldest_kept:
-                yield Delete(f"{folder}/{name}")
+    return {site for site, length in lengths.items() if length > OUTLIER * usual}

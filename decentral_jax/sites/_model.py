@@ -1,12 +1,13 @@
-"""The common model of a run, its outer step, and the compression of changes.
+"""The common model of a run, its outer step, and a site's own change.
 
-All arrays are float32 on the host, and the CPU works on one leaf at a time, so that a
+All arrays are float32 on the host, and the CPU works on one piece at a time, so that a
 site needs no memory on its accelerators. The codec and the outer step are those of
 `dj.send_less`.
 """
 
 import contextlib
 import functools
+import itertools
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
@@ -16,18 +17,39 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral_jax.algorithms._send_less import CODEC, outer_momentum
-from decentral_jax.sites._files import Change
-from decentral_jax.sites._log import Body
-from decentral_jax.transforms._adaptive_momentum import extrapolate
+from decentral_jax.sites._files import Body, Change
+from decentral_jax.sites._layout import SECTION, Layout, Piece
+from decentral_jax.sites._scratch import Scratch
+from decentral_jax.sites._transfers import Sections
+from decentral_jax.transforms._adaptive_momentum import (
+    clip_agreement,
+    extrapolate,
+    projection_sums,
+)
 
 FLOAT = np.dtype("<f4")
+# The share of the steps during an exchange that is added to its result. They partly
+# repeat what the exchange brings: keeping all or none cost twice as much loss.
+KEPT = 0.5
+
+Payload = tuple[np.ndarray, np.ndarray]  # bit planes and magnitudes of a piece
+Means = Iterable[jax.Array | np.ndarray]  # the pieces of the mean change
+
+
+def _cpu() -> Any:
+    try:
+        return jax.local_devices(backend="cpu")[0]
+    except RuntimeError as error:
+        raise RuntimeError(
+            "sites compress on the CPU, which JAX may not use here: add it to "
+            "JAX_PLATFORMS, as in JAX_PLATFORMS=cuda,cpu."
+        ) from error
 
 
 @contextlib.contextmanager
 def _on_host() -> Iterator[None]:
     """Computes on the CPU, also where the user has set a mesh or a transfer guard."""
-    cpu = jax.local_devices(backend="cpu")[0]
-    with jax.set_mesh(None), jax.default_device(cpu), jax.transfer_guard("allow"):
+    with jax.set_mesh(None), jax.default_device(_cpu()), jax.transfer_guard("allow"):
         yield
 
 
@@ -44,11 +66,27 @@ def _compress(change: jax.Array, residual: jax.Array) -> tuple[Any, jax.Array, A
 
 
 @functools.partial(jax.jit, donate_argnums=0)
-def _add(total: jax.Array, payload: Any, share: float) -> jax.Array:
+def _add(total: jax.Array, payload: Any, share: jax.Array) -> jax.Array:
     return total + share * _decode(payload, total.size)
 
 
+@jax.jit
+def _sums(mean: jax.Array, params: jax.Array) -> jax.Array:
+    """Returns `projection_sums`, and the squared norm of the mean."""
+    return jnp.append(projection_sums(mean, params), jnp.sum(mean**2))
+
+
 _extrapolate = jax.jit(extrapolate)
+
+
+def _divide(flat: np.ndarray, pieces: Sequence[Piece]) -> list[np.ndarray]:
+    """Returns views of successive pieces, given all their entries."""
+    return [flat[x.start - pieces[0].start :][: x.size] for x in pieces]
+
+
+def _shares(changes: Sequence[Change]) -> list[float]:
+    total = sum(change.weight for change in changes)
+    return [change.weight / (total or 1) for change in changes]
 
 
 class CommonModel:
@@ -59,104 +97,181 @@ class CommonModel:
     """
 
     def __init__(self, settings: dict[str, Any]):
+        _cpu()  # raises now, and not after a period of training
         self._settings = settings
-        self._sizes = [math.prod(x["shape"]) for x in settings["leaves"].values()]
-        # Flat leaves in the order of the manifest. They are replaced, never changed.
-        self.params: list[np.ndarray] = []
-        self._momentum: list[np.ndarray] = []
-        vectors = [jax.ShapeDtypeStruct((size,), jnp.float32) for size in self._sizes]
-        with _on_host():
-            self._payloads = [jax.eval_shape(_compress, x, x)[0] for x in vectors]
-        arrays = jax.tree.leaves(self._payloads)
-        self.change_bytes = sum(x.size * x.dtype.itemsize for x in arrays)
-        self.snapshot_bytes = 2 * FLOAT.itemsize * sum(self._sizes)
+        self._leaves = list(settings["leaves"].values())
+        self.layout = Layout([math.prod(x["shape"]) for x in self._leaves])
+        self.part_bytes = self.layout.part_bytes
+        self.merged_bytes = self.layout.merged_bytes
+        self.section_bytes = FLOAT.itemsize * SECTION
+        self._params = np.zeros(self.layout.size, FLOAT)
+        self._momentum = np.zeros(self.layout.size, FLOAT)
 
-    def first(self, leaves: Iterable[np.ndarray]) -> bytes:
-        """Returns the content of a first model: a snapshot's body without momentum."""
-        return b"".join(x.astype(FLOAT).tobytes() for x in leaves)
+    def leaf(self, number: int) -> np.ndarray:
+        """Returns a copy of a leaf, with its own shape and dtype."""
+        like = self._leaves[number]
+        flat = self._params[self.layout.leaves[number]]
+        return flat.reshape(like["shape"]).astype(jnp.dtype(like["dtype"]))
 
-    def dump(self) -> bytes:
-        arrays = *self.params, *self._momentum
-        return b"".join(x.astype(FLOAT, copy=False).data for x in arrays)
+    def set_leaf(self, number: int, leaf: np.ndarray) -> None:
+        self._params[self.layout.leaves[number]] = leaf.ravel()
 
-    def load(self, body: Body) -> None:
-        numbers, count = np.frombuffer(body, FLOAT), sum(self._sizes)
-        momentum = numbers[count:] if numbers.size > count else np.zeros(count, FLOAT)
-        ends = np.cumsum(self._sizes)[:-1]
-        self.params = np.split(numbers[:count], ends)
-        self._momentum = np.split(momentum, ends)
+    def rounded(self, piece: Piece) -> np.ndarray:
+        """Returns a piece as sites start from it: rounded to the dtype of its leaf."""
+        dtype = jnp.dtype(self._leaves[piece.leaf]["dtype"])
+        entries = self._params[piece.entries]
+        return entries.astype(dtype, copy=False).astype(FLOAT, copy=False)
 
-    def compress(
-        self, leaves: Iterable[np.ndarray], residuals: Sequence[np.ndarray] | None
-    ) -> tuple[bytes, float, list[np.ndarray]]:
-        """Returns the body of a change, its squared norm, and the new residuals.
+    def new_sections(self) -> Sections:
+        return Scratch()
 
-        As in `dj.average_parameters`, the change is the common model, in the dtype of
-        a leaf, minus that leaf. None stands for residuals of 0.
-        """
-        parts, squared_norm, remaining = [], 0.0, []
-        for i, leaf in enumerate(leaves):
-            with np.errstate(all="ignore"):  # the leaf may have diverged
-                start = self.params[i].astype(leaf.dtype).astype(np.float32)
-                change = start - leaf.ravel().astype(np.float32)
-            residual = np.zeros_like(change) if residuals is None else residuals[i]
-            with _on_host():
-                result = jax.device_get(_compress(change, residual))
-            (planes, magnitudes), residual, norm = result
-            parts += [planes.tobytes(), magnitudes.astype(FLOAT).tobytes()]
-            squared_norm += float(norm)
-            remaining.append(residual)
-        return b"".join(parts), squared_norm, remaining
+    def dump(self, *, momentum: bool = True) -> Sections:
+        sections = Scratch()
+        for number, section in enumerate(self._sections(momentum)):
+            sections[number] = section.data
+        return sections
 
-    def _split(self, body: Body) -> list[tuple[np.ndarray, np.ndarray]]:
-        """Returns the payload of each leaf."""
-        payloads, offset = [], 0
-        for likes in self._payloads:
-            arrays = []
-            for like, dtype in zip(likes, (np.dtype("u1"), FLOAT), strict=True):
-                flat = np.frombuffer(body, dtype, like.size, offset)
-                arrays.append(flat.reshape(like.shape))
-                offset += flat.nbytes
-            payloads.append(tuple(arrays))
+    def load(self, sections: Sections) -> None:
+        has_momentum = len(sections) > len(self.layout.sections)
+        for number, section in enumerate(self._sections(has_momentum)):
+            section[:] = np.frombuffer(sections[number], FLOAT)
+
+    def _sections(self, momentum: bool) -> list[np.ndarray]:
+        arrays = [self._params, self._momentum] if momentum else [self._params]
+        return [x[entries] for x in arrays for entries in self.layout.sections]
+
+    def is_finite(self, part: int, body: Body) -> bool:
+        return all(np.isfinite(x).all() for _, x in self._payloads(part, body))
+
+    def _payloads(self, part: int, body: Body) -> list[Payload]:
+        payloads, rest = [], np.frombuffer(body, np.uint8)
+        for piece in self.layout.parts[part]:
+            planes, magnitudes, rest = np.split(rest, [piece.plane_bytes, piece.nbytes])
+            magnitudes = magnitudes.view(FLOAT).reshape(CODEC.bits, -1, 1)
+            payloads.append((planes.reshape(CODEC.bits, -1), magnitudes))
         return payloads
 
-    def is_finite(self, body: Body) -> bool:
-        return all(np.isfinite(magnitudes).all() for _, magnitudes in self._split(body))
+    def _means(
+        self, changes: Sequence[Change], part: int, bodies: Sequence[Body]
+    ) -> Iterator[jax.Array]:
+        """Yields the pieces of a part of the weighted mean of changes."""
+        terms = [
+            (np.float32(share), self._payloads(part, body))
+            for share, body in zip(_shares(changes), bodies, strict=True)
+            if share and body
+        ]
+        for k, piece in enumerate(self.layout.parts[part]):
+            mean = jax.device_put(np.zeros(piece.size, FLOAT))
+            for share, payloads in terms:
+                mean = _add(mean, payloads[k], share)
+            yield mean
 
-    def apply(self, changes: Sequence[tuple[Change, Body]], step: int) -> None:
-        changes = [(change, body) for change, body in changes if change.weight > 0]
-        if not changes:
+    def merge(
+        self, changes: Sequence[Change], part: int, bodies: Sequence[Body]
+    ) -> bytes:
+        with _on_host():
+            means = map(np.asarray, self._means(changes, part, bodies))
+            return b"".join(x.astype(jnp.bfloat16).tobytes() for x in means)
+
+    def apply(
+        self, changes: Sequence[Change], parts: Sequence[Sequence[Body]], step: int
+    ) -> None:
+        means = (self._means(changes, k, bodies) for k, bodies in enumerate(parts))
+        self._step(changes, itertools.chain.from_iterable(means), step)
+
+    def apply_merged(
+        self, changes: Sequence[Change], parts: Sequence[Body], step: int
+    ) -> None:
+        means = (
+            mean.astype(FLOAT)
+            for pieces, body in zip(self.layout.parts, parts, strict=True)
+            for mean in _divide(np.frombuffer(body, jnp.bfloat16), pieces)
+        )
+        self._step(changes, means, step)
+
+    def _step(self, changes: Sequence[Change], means: Means, step: int) -> None:
+        """Takes the outer step."""
+        if not any(change.weight for change in changes):
             return
-        total = sum(change.weight for change, _ in changes)
-        shares = [change.weight / total for change, _ in changes]
-        payloads = [self._split(body) for _, body in changes]
-        pairs = zip(shares, changes, strict=True)
-        spread = sum(share * change.squared_norm for share, (change, _) in pairs)
+        is_plain = self._settings["outer"] == "average"
+        with _on_host():
+            steps = means if is_plain else self._lengthened(changes, means, step)
+            for piece, outer_step in zip(self.layout.pieces, steps, strict=True):
+                self._params[piece.entries] -= np.asarray(outer_step)
 
-        def mean_of(i: int) -> jax.Array:
-            mean = jnp.zeros(self._sizes[i], jnp.float32)
-            for share, payload in zip(shares, payloads, strict=True):
-                mean = _add(mean, payload[i], share)
-            return mean
-
+    def _lengthened(
+        self, changes: Sequence[Change], means: Means, step: int
+    ) -> Iterator[jax.Array]:
+        """Yields the pieces of `dj.adaptive_momentum`, and updates the momentum."""
+        sums = np.zeros((len(self._leaves), 3))
+        kept = Scratch()
+        for piece, mean in zip(self.layout.pieces, means, strict=True):
+            kept[piece.number] = np.asarray(mean).data
+            sums[piece.leaf] += np.asarray(_sums(mean, self._params[piece.entries]))
+        pairs = zip(_shares(changes), changes, strict=True)
+        spread = sum(share * change.squared_norm for share, change in pairs)
+        agreement = jnp.float32(sums[:, 2].sum() / spread if spread else 0.0)
+        agreement = clip_agreement(agreement, sum(x.weight > 0 for x in changes))
         period, num_steps = self._settings["period"], self._settings["num_steps"]
         remaining = None if num_steps is None else float((num_steps - step) // period)
-        leaves = range(len(self._sizes))
-        with _on_host():
-            # Decoding twice saves the memory of one model.
-            squared_norm = sum(float(jnp.sum(mean_of(i) ** 2)) for i in leaves)
-            agreement = squared_norm / spread if spread else 0.0
-            for i in leaves:
-                outer_step = mean_of(i)
-                if self._settings["outer"] == "adaptive":
-                    outer_step, momentum = _extrapolate(
-                        outer_step,
-                        self._momentum[i],
-                        self.params[i],
-                        agreement=np.float32(agreement),
-                        num_workers=np.float32(len(changes)),
-                        beta=np.float32(outer_momentum(period)),
-                        remaining=remaining,
-                    )
-                    self._momentum[i] = np.asarray(momentum)
-                self.params[i] = self.params[i] - np.asarray(outer_step)
+        rule = agreement, np.float32(outer_momentum(period)), remaining
+        for piece in self.layout.pieces:
+            mean = np.frombuffer(kept[piece.number], FLOAT)
+            state = self._momentum[piece.entries], self._params[piece.entries]
+            of_leaf = sums[piece.leaf, :2].astype(FLOAT)
+            outer_step, momentum = _extrapolate(mean, *state, of_leaf, *rule)
+            self._momentum[piece.entries] = momentum
+            yield outer_step
+
+
+class OwnChange:
+    """What a site has sent, and what compression has held back, on its disk."""
+
+    def __init__(self, model: CommonModel):
+        self._model = model
+        # All by the numbers of the pieces.
+        self._sent = Scratch()  # the parameters
+        self._residuals = Scratch()  # empty while they are 0
+        self._next_residuals = Scratch()
+
+    def set_leaf(self, number: int, leaf: np.ndarray) -> None:
+        """Notes a leaf of the parameters to send."""
+        pieces = self._model.layout.pieces_of_leaf[number]
+        for piece, entries in zip(pieces, _divide(leaf.ravel(), pieces), strict=True):
+            self._sent[piece.number] = entries.astype(FLOAT, copy=False).data
+
+    def compress(self, part: int) -> tuple[bytes, float]:
+        """Returns a part of the change, and its squared norm before compression."""
+        contents, squared_norm = [], 0.0
+        for piece in self._model.layout.parts[part]:
+            change = self._difference(piece)
+            residual = np.zeros_like(change)
+            if len(self._residuals):
+                residual = np.frombuffer(self._residuals[piece.number], FLOAT)
+            with _on_host():
+                payload, residual, norm = jax.device_get(_compress(change, residual))
+            contents += [array.tobytes() for array in payload]
+            self._next_residuals[piece.number] = residual.data
+            squared_norm += float(norm)
+        return b"".join(contents), squared_norm
+
+    def accept(self) -> None:
+        """Notes that the change has counted. Otherwise, the old residuals stay."""
+        self._residuals, self._next_residuals = self._next_residuals, self._residuals
+
+    def correction(self, number: int) -> np.ndarray:
+        """Returns what to add to `KEPT` times a leaf that has moved since it was sent.
+
+        The sum is the present common model, plus that share of the move.
+        """
+        pieces = self._model.layout.pieces_of_leaf[number]
+        leaf = np.empty(sum(piece.size for piece in pieces), FLOAT)
+        for piece, entries in zip(pieces, _divide(leaf, pieces), strict=True):
+            entries[:] = self._difference(piece, KEPT)
+        return leaf
+
+    def _difference(self, piece: Piece, share: float = 1.0) -> np.ndarray:
+        """Returns the common model minus a share of what was sent."""
+        sent = np.frombuffer(self._sent[piece.number], FLOAT)
+        with np.errstate(all="ignore"):  # the site may have diverged
+            return self._model.rounded(piece) - share * sent

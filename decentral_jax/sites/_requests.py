@@ -1,6 +1,6 @@
 """What the protocol asks of the world: it yields requests, and receives the answers."""
 
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 Result = TypeVar("Result")
@@ -47,6 +47,16 @@ class Sleep(NamedTuple):
     seconds: float
 
 
-Request = Get | Exists | Create | List | Delete | Sleep
+class Together(NamedTuple):
+    """Runs parts of the protocol, `width` at a time. Answered by their results.
+
+    They take turns only where they yield, so they may share variables.
+    """
+
+    parts: Sequence["Steps[Any]"]
+    width: int = 8
+
+
+Request = Get | Exists | Create | List | Delete | Sleep | Together
 # A part of the protocol, which returns a result.
 Steps = Generator[Request, Any, Result]

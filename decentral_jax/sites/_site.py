@@ -1,15 +1,12 @@
 """One job's part in a run: it counts steps, and exchanges between them."""
 
-import concurrent.futures
-import contextlib
-import logging
+import functools
 import math
 import os
 import re
 import secrets
 import socket
-import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Literal, Self, get_args
 
 import jax
@@ -20,38 +17,34 @@ from jax.core import Tracer
 from decentral_jax._core.checks import check_choice, check_int, check_interval
 from decentral_jax._core.numbers import PyTree
 from decentral_jax.algorithms._send_less import CODEC
-from decentral_jax.sites import _store
-from decentral_jax.sites._files import MAX_HEADER_BYTES, Change, Record, to_json
-from decentral_jax.sites._member import (
-    Member,
-    Timing,
-    agree_on_manifest,
-    check_store,
-    save_snapshot,
-)
-from decentral_jax.sites._model import CommonModel
-
-logger = logging.getLogger(__package__)
+from decentral_jax.sites import _leaves
+from decentral_jax.sites._background import Background
+from decentral_jax.sites._files import MAX_HEADER_BYTES, Change, to_json
+from decentral_jax.sites._member import Timing
+from decentral_jax.sites._model import KEPT
+from decentral_jax.sites._scratch import release_free_memory
 
 Outer = Literal["adaptive", "average"]
 
-# A snapshot has the bytes of 30 changes, and a newcomer replays all rounds since then.
-SNAPSHOT_ROUNDS = 20
-DTYPES = "float32", "bfloat16", "float16"
+# Seconds for which the first process waits before it tells the others to wait on.
+WAIT = 1.0
 
 
 class Site:
     """A job that trains one model with other jobs, through a bucket or a folder.
 
-    Each site takes up to `period` steps alone, uploads its change with two bits per
-    entry, and continues from the common model. Sites may start, leave, and die at any
-    time, also all at once: the store holds the run. The first site's parameters become
-    the run's first model.
+    Each site takes up to `period` steps alone, and uploads its change with two bits per
+    entry. It trains on during the exchange, and then adds half of those steps to the
+    common model. Sites may start, leave, and die at any time, also all at once: the
+    store holds the run. The first site's parameters become the run's first model.
+
+    If `params` is on the devices of several processes, these are one site, and each of
+    them makes the same calls.
 
     Args:
-      params: Pytree of float32, bfloat16, or float16 arrays, with any sharding on the
-        devices of this process. Of an nnx model, pass `nnx.state(model, nnx.Param)`, or
-        the state of its adapters. All sites need the same paths, shapes, and dtypes.
+      params: Pytree of float32, bfloat16, or float16 arrays, with any sharding. Of an
+        nnx model, pass `nnx.state(model, nnx.Param)`, or the state of its adapters. All
+        sites need the same paths, shapes, and dtypes.
       store: URL such as "s3://bucket/run", "gs://bucket/run", or "az://container/run";
         a folder; or a store of obstore, for other options than the environment's.
       period: Most steps between two exchanges; the same at all sites.
@@ -59,10 +52,12 @@ class Site:
         the same at all sites. None means that it does not fade.
       outer: "adaptive" is the outer step of `dj.send_less`, for optimizers such as Adam
         and Muon. "average" is plain averaging, for SGD. The same at all sites.
+      overlap: Whether to train during an exchange. With False, `sync` waits for it, so
+        that the result does not depend on how long it takes.
       quorum: Number of sites whose changes a round needs. As soon as so many have ended
         their steps, the others end theirs, too. With fewer sites, the run waits.
       grace: Seconds for which a round then waits for the other sites of the last one.
-        They need one step and one upload.
+        The slowest one needs a step and a whole exchange.
       poll: Seconds between two questions to the store.
       name: Letters, digits, "-", and "_" by which the log calls this site; by default,
         the name of the machine. Each start appends other random digits to it.
@@ -70,7 +65,8 @@ class Site:
     Attributes:
       name: This name, with its digits.
       seed: A number below 2**31 for this site's random numbers, such as its batches.
-        It differs from site to site, and from start to start.
+        It differs from site to site, and from start to start, but not between the
+        processes of a site.
 
     Raises:
       TypeError, ValueError: If an argument is invalid, or differs from the run's.
@@ -80,13 +76,15 @@ class Site:
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp, tempfile
       >>> with tempfile.TemporaryDirectory() as folder:
-      ...     with dj.sites.Site(jnp.zeros(2), folder, period=5) as site:
+      ...     with dj.sites.Site(jnp.zeros(2), folder, period=5, overlap=False) as site:
       ...         params = site.params
       ...         while site.step < 10:
       ...             params = site.sync(params + 1.0)
       ...         site.finish(params)
       Array([10., 10.], dtype=float32)
     """
+
+    _background: Background  # only in the first process
 
     def __init__(
         self,
@@ -96,6 +94,7 @@ class Site:
         period: int,
         num_steps: int | None = None,
         outer: Outer = "adaptive",
+        overlap: bool = True,
         quorum: int = 1,
         grace: float = 60.0,
         poll: float = 1.0,
@@ -105,16 +104,26 @@ class Site:
         if num_steps is not None:
             num_steps = check_int("num_steps", num_steps, minimum=1)
         check_choice("outer", outer, get_args(Outer))
-        self._timing = Timing(
+        if not isinstance(overlap, bool):
+            raise TypeError(
+                f"overlap must be a bool, got {overlap!r}: pass True or False."
+            )
+        self._overlap = overlap
+        timing = Timing(
             check_int("quorum", quorum, minimum=1),
             float(check_interval("grace", grace, 0.0, math.inf, closed="left")),
             float(check_interval("poll", poll, 0.0, math.inf, closed="neither")),
         )
-        self.seed = secrets.randbits(31)
-        self.name = f"{_checked_name(name)}-{self.seed:08x}"
+        name = _checked_name(name)
         self._structure = jax.tree.structure(params)
-        self._leaves = _describe(params)
-        self._shardings = _shardings(params)
+        self._leaves = _leaves.describe(params)
+        self._shardings = [_leaves.sharding_of(x) for x in jax.tree.leaves(params)]
+        self._spans_processes = _leaves.spans_processes(params)
+        self._hosts = (
+            _leaves.Processes() if self._spans_processes else _leaves.OneProcess()
+        )
+        self.seed = self._hosts.tell(lambda: secrets.randbits(31))
+        self.name = self._hosts.tell(lambda: f"{name}-{self.seed:08x}")
         settings = {
             "period": self._period,
             "num_steps": num_steps,
@@ -124,52 +133,59 @@ class Site:
             # The order of the leaves in the files.
             "order": dict(zip(self._leaves, range(len(self._leaves)), strict=True)),
         }
-        self._model = CommonModel(settings)
-        self._store = _store.open_store(store, create=True)
-        _store.run(check_store(self.name), self._store, _store.FIRST_PATIENCE)
-        manifest = self._run(
-            agree_on_manifest(
-                settings,
-                lambda: self._model.first(_host_leaves(params)),
-                self._timing.poll,
-            )
-        )
-        self._member = Member(self.name, manifest, self._model, self._timing)
-        self._run(self._member.join())
-        self._residuals: list[np.ndarray] | None = None
-        self._writer = concurrent.futures.ThreadPoolExecutor(1, "snapshots")
-        self._saving: concurrent.futures.Future | None = None
+        self._step = 0
+        self._common_step = 0  # the run's, after the last exchange
+        self._round = 0
+        self._is_exchanging = False
+        self._begin_change()
+
+        def connect() -> None:
+            self._background = Background(self.name, store, settings, timing)
+
+        self._hosts.tell(connect)
         self._is_open = True
-        self._begin_round()
+        try:
+            self._wait()
+            self._give(params, lambda *leaf: self._background.model.set_leaf(*leaf))
+            self._hosts.tell(lambda: self._background.join())
+            self._wait_for_model()
+        except BaseException:
+            self._close(waits=False)
+            raise
 
     @property
     def params(self) -> PyTree:
-        """The common model of the last exchange, placed like this site's parameters."""
-        leaves = zip(
-            self._model.params, self._leaves.values(), self._shardings, strict=True
-        )
-        # The copy lets a step donate the result.
-        arrays = [
-            jax.device_put(
-                flat.reshape(x["shape"]).astype(jnp.dtype(x["dtype"])), sharding
+        """A copy of the common model, placed like this site's parameters.
+
+        Train from it before the first `sync`, or after `finish`. In between, only
+        evaluate it: it waits for an exchange that is under way, whose result the next
+        `sync` adds to what it gets.
+        """
+        self._wait()
+
+        def leaf(number: int, like: dict[str, Any]) -> jax.Array:
+            array = self._hosts.spread(
+                lambda: self._background.model.leaf(number),
+                like["shape"],
+                jnp.dtype(like["dtype"]),
             )
-            for flat, x, sharding in leaves
-        ]
-        return self._structure.unflatten(arrays)
+            return _leaves.place(array, self._shardings[number])
+
+        return self._make_tree(leaf)
 
     @property
     def step(self) -> int:
-        """The run's steps up to the last exchange, plus this site's steps since then.
+        """The steps of the run, as far as this site knows.
 
-        A round counts as many steps as its fastest site has taken, so this number may
-        jump. Compute learning rates from it, and not from the optimizer's own count.
+        Each `sync` adds 1, and an exchange may raise it to the fastest site's count.
+        Compute learning rates from it, and not from the optimizer's own count.
         """
-        return self._member.position.step + self._steps
+        return self._step
 
     @property
     def round(self) -> int:
-        """The number of rounds in `params`."""
-        return self._member.position.round
+        """The number of rounds in what `sync` has returned."""
+        return self._round
 
     def sync(
         self,
@@ -180,18 +196,19 @@ class Site:
     ) -> PyTree:
         """Counts a step, and exchanges if that is due. Call it outside of `jax.jit`.
 
-        An exchange waits for its round. If the round leaves out this site's change,
-        because it is late, not finite, or far larger than the others, a warning says
-        so.
+        With `overlap`, it waits only if an exchange takes longer than a period. If a
+        round leaves out this site's change, because it is late, not finite, or far
+        larger than the others, a warning says so.
 
         Args:
           params: This site's parameters after the step.
           weight: What the step counts, such as its tokens. A site's share in a round is
-            the sum of its weights.
+            the sum of its weights. Of several processes, the first one's counts.
           metrics: Numbers such as the loss. Those of a round's last step are logged.
 
         Returns:
-          `params` itself, or the new common model after an exchange.
+          `params` itself; or, after an exchange, the common model plus half of
+          this site's steps since the exchange began.
         """
         self._check_usable(params)
         if np.ndim(weight):
@@ -201,13 +218,29 @@ class Site:
             )
         if metrics and any(map(np.ndim, metrics.values())):
             raise ValueError("metrics must be single numbers: pass their means.")
+        if isinstance(weight, jax.Array):
+            # Reading it would wait for the device, and the next step may donate it.
+            weight = jnp.copy(weight)
+        else:
+            _check_weights([weight])
         self._weights.append(weight)
         self._metrics = metrics or self._metrics
-        self._steps += 1
-        if self._steps < self._period and not self._others_are_ready():
-            return params
-        self._exchange(params, self._steps)
-        return self.params
+        self._step += 1
+        has_arrived, others_are_ready = self._hosts.tell(
+            lambda: (self._background.is_done(), self._background.others_are_ready())
+        )
+        is_due = others_are_ready or len(self._weights) >= self._period
+        if is_due:
+            self._fetch_numbers()
+        if self._is_exchanging and (has_arrived or is_due):
+            params = self._receive(params)
+        # A site that has just jumped may be at the last step, where no round may begin.
+        may_send = others_are_ready or self._step > self._common_step
+        if is_due and may_send and self._weights:
+            self._send(params)
+            if not self._overlap:
+                params = self._receive(params)
+        return params
 
     def finish(self, params: PyTree) -> PyTree:
         """Exchanges the steps since the last round, and returns the run's model.
@@ -216,38 +249,45 @@ class Site:
         model as a snapshot, and can continue from it.
         """
         self._check_usable(params)
-        goal = self.step
-        if self._steps:
-            self._exchange(params, self._steps)
+        self._fetch_numbers()
+        if self._is_exchanging:
+            params = self._receive(params)
+        if self._common_step < self._step:
+            self._send(params)
+        del params  # which frees the memory of a model
+        self._wait_for_model()
         # If that change was late, an empty one takes the others to the same step.
-        while self.step < goal:
-            self._exchange(self.params, goal - self.step)
-        self._run(self._member.finish())
+        while self._common_step < self._step:
+            self._send(self.params)
+            self._wait_for_model()
+        self._is_exchanging = False
+        self._hosts.tell(lambda: self._background.finish())
+        self._wait_for_model()
+        self._begin_change()
         return self.params
 
     def close(self) -> None:
-        """Leaves the run, so that nobody waits; steps since the last round are lost."""
-        if not self._is_open:
-            return
-        self._is_open = False
-        with contextlib.suppress(OSError):  # the others then wait once
-            _store.run(self._member.leave(), self._store, patience=0.0)
-        self._writer.shutdown()
+        """Leaves the run, so that nobody waits; steps that were not sent are lost.
+
+        It waits for an exchange, at most for `grace`, and for a snapshot. A `with`
+        block that ends by an exception waits for neither.
+        """
+        self._close(waits=True)
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *exception: object) -> None:
-        self.close()
+    def __exit__(self, kind: type | None, *details: object) -> None:
+        self._close(waits=kind is None)
 
-    def _run(self, steps: Any) -> Any:
-        return _store.run(steps, self._store)
+    def _close(self, *, waits: bool) -> None:
+        was_open, self._is_open = self._is_open, False
+        if was_open and self._hosts.is_first:
+            self._background.close(waits=waits)
 
-    def _begin_round(self) -> None:
-        self._steps = 0
-        self._weights: list[Any] = []
+    def _begin_change(self) -> None:
+        self._weights: list[Any] = []  # one per step since the last change was sent
         self._metrics: Mapping[str, Any] = {}
-        self._asked_at = time.monotonic()
 
     def _check_usable(self, params: PyTree) -> None:
         if not self._is_open:
@@ -261,70 +301,83 @@ class Site:
                 "outside of jax.jit."
             )
 
-    def _others_are_ready(self) -> bool:
-        if time.monotonic() - self._asked_at < self._timing.poll:
-            return False
-        try:
-            return _store.run(
-                self._member.others_are_ready(), self._store, patience=0.0
-            )
-        except OSError:  # training goes on, and the exchange reports the error
-            return False
-        finally:
-            self._asked_at = time.monotonic()
-
-    def _exchange(self, params: PyTree, steps: int) -> None:
-        """Takes part in a round, and follows the log to its end."""
-        if _describe(params) != self._leaves:
+    def _check_leaves(self, params: PyTree) -> None:
+        """Checks parameters that go into an exchange, and notes where they are."""
+        if _leaves.describe(params) != self._leaves:
             raise ValueError(
                 "params must have the paths, shapes, and dtypes that the site was "
                 "created with: pass the same part of the model."
             )
-        self._shardings = _shardings(params)
-        weight, metrics = _total(self._weights), _numbers(self._metrics)
-        leaves, before = _host_leaves(params), self._member.position
-        body, squared_norm, residuals = self._model.compress(leaves, self._residuals)
-        change = Change(self.name, before.digest, steps, weight, squared_norm, metrics)
-        record = self._run(self._member.contribute(change, body))
-        # A change that does not count has not sent the old residuals.
-        if any(x.site == self.name and x.weight > 0 for x in record.changes.values()):
-            self._residuals = residuals
-        self._report(record, before.round)
-        self._begin_round()
-        if self.round % SNAPSHOT_ROUNDS == 0:
-            self._save_snapshot()
-
-    def _report(self, record: Record, number: int) -> None:
-        """Tells the user if a round has left out this site."""
-        if reason := record.left_out.get(self.name):
-            logger.warning(
-                "round %d leaves out this site's change, which is %s: the site "
-                "continues from the common model. If its optimizer's state has "
-                "diverged, too, start it again",
-                number,
-                reason,
+        if _leaves.spans_processes(params) != self._spans_processes:
+            raise ValueError(
+                "params must be on the processes that the site was created with: place "
+                "the parameters on their mesh before you create it."
             )
-        elif self.name in record.missed:
-            logger.warning(
-                "round %d has ended without this site, whose steps in it are lost: if "
-                "that happens again, pass a longer grace at all sites",
-                number,
+        self._shardings = [_leaves.sharding_of(x) for x in jax.tree.leaves(params)]
+
+    def _wait(self) -> None:
+        while not self._hosts.tell(lambda: self._background.is_done(WAIT)):
+            pass
+
+    def _wait_for_model(self) -> None:
+        """Waits for the background's task, and notes where the run is."""
+        self._wait()
+        self._round, self._common_step = self._hosts.tell(
+            lambda: self._background.member.position[:2]
+        )
+        self._step = max(self._step, self._common_step)
+
+    def _give(self, params: PyTree, take: Callable[[int, np.ndarray], None]) -> None:
+        """Passes one leaf at a time, with its number, to the first process."""
+        for number, leaf in enumerate(jax.tree.leaves(params)):
+            self._hosts.tell(functools.partial(take, number, self._hosts.gather(leaf)))
+
+    def _make_tree(self, make: Callable[[int, dict[str, Any]], jax.Array]) -> PyTree:
+        """Makes each leaf from its number and description."""
+        release_free_memory()
+        likes = list(self._leaves.values())
+        # The largest leaves need the most memory on their way, so they come first.
+        order = sorted(range(len(likes)), key=lambda k: -math.prod(likes[k]["shape"]))
+        leaves = {number: make(number, likes[number]) for number in order}
+        return self._structure.unflatten([leaves[k] for k in range(len(likes))])
+
+    def _fetch_numbers(self) -> None:
+        """Reads weights and metrics from the devices, and raises once if one is bad."""
+        weights, metrics = jax.device_get(self._weights), self._metrics
+        self._weights = [float(x) if _is_weight(x) else 0.0 for x in weights]
+        self._metrics = {}
+        self._hosts.tell(lambda: _check_weights(weights))
+        self._metrics = self._hosts.tell(lambda: _numbers(jax.device_get(metrics)))
+
+    def _send(self, params: PyTree) -> None:
+        """Starts an exchange, after `_fetch_numbers`."""
+        self._check_leaves(params)
+        counts = self._step, len(self._weights), sum(self._weights, 0.0)
+        change = Change(self.name, "", *counts, 0.0, dict(self._metrics))
+        self._give(params, lambda *leaf: self._background.own.set_leaf(*leaf))
+        self._hosts.tell(lambda: self._background.exchange(change))
+        self._is_exchanging = True
+        self._begin_change()
+
+    def _receive(self, params: PyTree) -> PyTree:
+        """Returns the result of the exchange, with a share of the steps since then."""
+        self._check_leaves(params)
+        self._wait_for_model()
+        if self._hosts.tell(lambda: self._background.has_diverged):
+            self._begin_change()
+        own = jax.tree.leaves(params)
+
+        def corrected(number: int, like: dict[str, Any]) -> jax.Array:
+            correction = self._hosts.spread(
+                lambda: self._background.own.correction(number),
+                math.prod(like["shape"]),
+                np.float32,
             )
+            return _leaves.add(KEPT, own[number], correction)
 
-    def _save_snapshot(self) -> None:
-        """Starts to write a snapshot, if this site is the first one of the record."""
-        is_busy = self._saving is not None and not self._saving.done()
-        if is_busy or self._member.position.sites[:1] != [self.name]:
-            return
-        steps = save_snapshot(self.round, self._member.snapshot(), self._timing.poll)
-
-        def save():
-            try:
-                _store.run(steps, self._store, patience=self._timing.grace)
-            except OSError as error:
-                logger.warning("a snapshot has failed, and the run goes on: %s", error)
-
-        self._saving = self._writer.submit(save)
+        params = self._make_tree(corrected) if self._weights else self.params
+        self._is_exchanging = False
+        return params
 
 
 def _checked_name(name: str | None) -> str:
@@ -338,54 +391,20 @@ def _checked_name(name: str | None) -> str:
     return name
 
 
-def _describe(params: PyTree) -> dict[str, dict[str, Any]]:
-    """Returns the shapes and dtypes of the leaves by their paths, and checks them."""
-    leaves = {}
-    for path, leaf in jax.tree.leaves_with_path(params):
-        name = jax.tree_util.keystr(path, simple=True, separator="/")
-        dtype = str(getattr(leaf, "dtype", type(leaf).__name__))
-        if dtype not in DTYPES:
-            raise TypeError(
-                f"params must hold arrays of {', '.join(DTYPES)}, got {dtype} at "
-                f"{name!r}: pass only the trained arrays, such as "
-                "nnx.state(model, nnx.Param)."
-            )
-        if not getattr(leaf, "is_fully_addressable", True):
-            raise ValueError(
-                f"params has parts on the devices of other processes at {name!r}: run "
-                "each site as one process."
-            )
-        if name in leaves:
-            raise ValueError(f"params has two leaves at {name!r}: rename one of them.")
-        leaves[name] = {"shape": list(leaf.shape), "dtype": dtype}
-    if not leaves:
-        raise ValueError("params must hold at least one array: pass the trained ones.")
-    return leaves
+def _is_weight(weight: Any) -> bool:
+    return 0 <= float(weight) < math.inf
 
 
-def _shardings(params: PyTree) -> list[jax.sharding.Sharding | None]:
-    """Returns where the leaves are; None for those that JAX may place anywhere."""
-    leaves = jax.tree.leaves(params)
-    return [x.sharding if getattr(x, "committed", False) else None for x in leaves]
-
-
-def _host_leaves(params: PyTree) -> Iterator[np.ndarray]:
-    """Yields one leaf at a time. Each device sends its own part to the host."""
-    return (np.asarray(jax.device_get(leaf)) for leaf in jax.tree.leaves(params))
-
-
-def _total(weights: list[Any]) -> float:
-    numbers = np.asarray(jax.device_get(weights), float)
-    if not (np.isfinite(numbers) & (numbers >= 0)).all():
+def _check_weights(weights: list[Any]) -> None:
+    if invalid := [x for x in weights if not _is_weight(x)]:
         raise ValueError(
-            f"weight must be finite and at least 0, got {numbers.min()} to "
-            f"{numbers.max()} in this round: pass, for example, the number of tokens."
+            f"weight must be finite and at least 0, got {invalid[0]} in this round: "
+            "pass, for example, the number of tokens."
         )
-    return float(numbers.sum())
 
 
 def _numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
-    numbers = {str(k): float(jax.device_get(v)) for k, v in metrics.items()}
+    numbers = {str(k): float(v) for k, v in metrics.items()}
     if len(to_json(numbers)) > MAX_HEADER_BYTES // 2:
         raise ValueError(f"metrics has {len(numbers):,} entries: pass fewer.")
     return numbers

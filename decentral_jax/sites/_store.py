@@ -1,8 +1,12 @@
 """Carries out the protocol's requests on a bucket or a folder, through obstore."""
 
+import asyncio
+import concurrent.futures
 import contextlib
 import logging
+import math
 import os
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -17,6 +21,7 @@ from decentral_jax.sites._requests import (
     Result,
     Sleep,
     Steps,
+    Together,
 )
 
 try:
@@ -34,8 +39,9 @@ logger = logging.getLogger(__package__)
 PATIENCE = 3600.0
 FIRST_PATIENCE = 30.0  # at the start, when the address may be wrong
 LONGEST_PAUSE = 10.0
-# Seconds of one request. obstore's 30 are too few for a model on a slow link.
-REQUEST_TIMEOUT = "3600s"
+WARNING_PAUSE = 60.0  # seconds between two warnings about a store that fails
+# Seconds of one request. obstore's 30 are too few where several share a slow link.
+REQUEST_TIMEOUT = "300s"
 # Errors that do not pass with time.
 REFUSALS = (
     PermissionError,
@@ -61,11 +67,13 @@ def open_store(address: Any, *, create: bool) -> Any:
         allow_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("true", "1")
         options: Any = {"timeout": REQUEST_TIMEOUT, "allow_http": allow_http}
         try:
+            if bundle := text.startswith("s3") and os.environ.get("AWS_CA_BUNDLE"):
+                options["root_certificate"] = Path(bundle).read_bytes()
             return from_url(text, client_options=options)
-        except (ValueError, exceptions.BaseError) as error:
+        except (OSError, ValueError, exceptions.BaseError) as error:
             raise ValueError(
                 f"store={text!r} cannot be opened: pass a URL such as "
-                f'"s3://bucket/run", or a folder. obstore says: {error}'
+                f'"s3://bucket/run", or a folder, and check its variables: {error}'
             ) from error
     if not text:
         raise ValueError(
@@ -77,43 +85,111 @@ def open_store(address: Any, *, create: bool) -> Any:
     return LocalStore(folder, automatic_cleanup=False, mkdir=create)
 
 
-def run(steps: Steps[Result], store: Any, patience: float = PATIENCE) -> Result:
-    """Runs a part of the protocol to its end.
+class Driver:
+    """Runs parts of the protocol in a thread of its own, until it is closed.
 
-    Raises:
-      OSError: If the store refuses a request, or fails for `patience` seconds.
+    They take turns where they yield, and each request waits in a further thread.
     """
-    answer = None
-    while True:
-        try:
-            request = steps.send(answer)
-        except StopIteration as end:
-            return end.value
-        answer = _insist(request, store, patience)
 
+    def __init__(self, store: Any):
+        self._store = store
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._serve, name="site", daemon=True)
+        self._thread.start()
+        self._warned_at = -math.inf
 
-def _insist(request: Request, store: Any, patience: float) -> Any:
-    """Repeats a request until the store answers."""
-    start, pause = time.monotonic(), 0.0
-    while True:
+    def start(
+        self, steps: Steps[Result], patience: float = PATIENCE
+    ) -> concurrent.futures.Future[Result]:
+        """Starts a part of the protocol.
+
+        Its result is an `OSError` if the store refuses a request, or fails for
+        `patience` seconds.
+        """
+        return asyncio.run_coroutine_threadsafe(self._run(steps, patience), self._loop)
+
+    def close(self) -> None:
+        """Ends all parts where they are, without waiting for the store."""
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+
+    def _serve(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+            runner.get_loop().run_forever()
+
+    async def _run(self, steps: Steps[Result], patience: float) -> Result:
+        answer = None
+        while True:
+            try:
+                request = steps.send(answer)
+            except StopIteration as end:
+                return end.value
+            if isinstance(request, Together):
+                answer = await self._run_together(request, patience)
+            elif isinstance(request, Sleep):
+                await asyncio.sleep(request.seconds)
+                answer = time.monotonic()
+            else:
+                answer = await self._insist(request, patience)
+
+    async def _run_together(self, request: Together, patience: float) -> list[Any]:
+        results: list[Any] = [None] * len(request.parts)
+        waiting = enumerate(request.parts)
+
+        async def work() -> None:
+            for number, steps in waiting:
+                results[number] = await self._run(steps, patience)
+
         try:
-            return _answer(request, store)
-        except REFUSALS as error:
-            raise OSError(
-                f"the store refuses {request[0]}: check the address, and that the keys "
-                f"may read, list, write, and delete there. It says: {error}"
-            ) from error
-        except (OSError, exceptions.BaseError) as error:
-            if time.monotonic() - start >= patience:
+            async with asyncio.TaskGroup() as group:
+                for _ in range(min(request.width, len(results))):
+                    group.create_task(work())
+        except ExceptionGroup as errors:
+            first = errors.exceptions[0]
+            raise first from first.__cause__
+        return results
+
+    async def _insist(self, request: Request, patience: float) -> Any:
+        """Repeats a request until the store answers."""
+        start, pause = time.monotonic(), 0.0
+        while True:
+            try:
+                return await asyncio.wrap_future(_ask(request, self._store))
+            except REFUSALS as error:
                 raise OSError(
-                    f"the store has failed for {patience:g} seconds: check its "
-                    f"address, and start again when it answers. It says: {error}"
+                    f"the store refuses {request[0]}: check the address, and that the "
+                    f"keys may read, list, write, and delete there. It says: {error}"
                 ) from error
-            if not pause:
-                reason = str(error).partition("\n")[0]
-                logger.warning("the store fails, and is asked again: %s", reason)
+            except (OSError, exceptions.BaseError) as error:
+                if time.monotonic() - start >= patience:
+                    raise OSError(
+                        f"the store has failed for {patience:g} seconds: check its "
+                        f"address, and start again when it answers. It says: {error}"
+                    ) from error
+                self._warn(error)
             pause = min(2 * pause + 0.1, LONGEST_PAUSE)
-            time.sleep(pause)
+            await asyncio.sleep(pause)
+
+    def _warn(self, error: Exception) -> None:
+        if time.monotonic() - self._warned_at >= WARNING_PAUSE:
+            self._warned_at = time.monotonic()
+            reason = str(error).partition("\n")[0]
+            logger.warning("the store fails, and is asked again: %s", reason)
+
+
+def _ask(request: Request, store: Any) -> concurrent.futures.Future:
+    """Sends a request from a thread that, unlike a pool's, does not delay the exit."""
+    future: concurrent.futures.Future = concurrent.futures.Future()
+    future.set_running_or_notify_cancel()
+
+    def wait() -> None:
+        try:
+            future.set_result(_answer(request, store))
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=wait, name="request", daemon=True).start()
+    return future
 
 
 def _answer(request: Request, store: Any) -> Any:
@@ -136,7 +212,4 @@ def _answer(request: Request, store: Any) -> Any:
         case Delete(key):
             with contextlib.suppress(FileNotFoundError):
                 obstore.delete(store, key)
-        case Sleep(seconds):
-            time.sleep(seconds)
-            return time.monotonic()
     return None

@@ -58,6 +58,13 @@ BOUNDED = {
     "process 0 of the same job has read it within the limits of checkpoints": {
         "processes/_agreement.py": "json.loads",
     },
+    "process 0 of the same job has just written it, or this process has": {
+        "sites/_leaves.py": "json.loads",
+        "sites/_scratch.py": "self._file.read",
+    },
+    "they read the certificates that the user's environment names": {
+        "sites/_store.py": "Path(bundle).read_bytes",
+    },
     "they read the repository or the kernel, or copy files of a model": {
         "planning/_reach.py": "Path('/proc/sys/net/ipv4/ip_local_port_range')"
         ".read_text",

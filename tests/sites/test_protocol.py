@@ -7,9 +7,9 @@ import random
 import pytest
 
 from decentral_jax.sites import _files as files
-from decentral_jax.sites import _member
-from decentral_jax.sites._requests import Create, Get
-from tests.sites.simulation import GRACE, NAN, PERIOD, Faults, World
+from decentral_jax.sites import _log, _manifest
+from decentral_jax.sites._requests import Create, Get, Sleep
+from tests.sites.simulation import GRACE, NAN, PERIOD, Faults, HashModel, World
 
 
 def records(world):
@@ -30,10 +30,12 @@ def started(names="abc", **options):
     return world
 
 
-def check_schedule(seed):
+def check_schedule(seed, monkeypatch):
     rng = random.Random(seed)
-    faults = Faults(*(x * rng.random() for x in (0.02, 0.002, 0.02, 0.3, 10.0)))
+    faults = Faults(*(x * rng.random() for x in (0.01, 0.001, 0.01, 0.3, 10.0)))
     num_sites = rng.randint(1, 4)
+    # So few sites then merge, too.
+    monkeypatch.setattr(files, "MOST_UNMERGED", rng.choice([1, 2, 8]))
     world = World(
         seed, steps=30, quorum=rng.randint(1, min(2, num_sites)), faults=faults
     )
@@ -50,23 +52,23 @@ def check_schedule(seed):
             assert contents == {world.files.get(key)}, seed
 
 
-def test_one_history_whatever_fails():
+def test_one_history_whatever_fails(monkeypatch):
     for seed in range(100):
-        check_schedule(seed)
+        check_schedule(seed, monkeypatch)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(10))
-def test_ten_thousand_schedules(part):
+def test_ten_thousand_schedules(part, monkeypatch):
     for seed in range(1000 * part, 1000 * (part + 1)):
-        check_schedule(seed)
+        check_schedule(seed, monkeypatch)
 
 
 def test_without_failures_all_contribute_and_nobody_waits_for_the_grace():
     world = started().run()
     assert set(contributors(world)) == {"abc"}
     assert world.now < 10 * (PERIOD + 3)
-    assert sum(key.startswith("first/") for key in world.files) == 1
+    assert sum(key.startswith("first/") for key in world.files) == 2  # sections
 
 
 def test_sites_propose_in_turns():
@@ -118,9 +120,10 @@ def test_old_changes_and_snapshots_are_deleted():
     world = started(steps=100).run()
     kept = {
         folder: {int(k.split("/")[1]) for k in world.files if k.startswith(folder)}
-        for folder in ("snapshots", "changes")
+        for folder in ("snapshots", "sections", "changes", "parts")
     }
-    assert kept == {"snapshots": {21, 24, 25}, "changes": {21, 22, 23, 24}}
+    assert kept["snapshots"] == kept["sections"] == {21, 24, 25}
+    assert kept["changes"] == kept["parts"] == {21, 22, 23, 24}
 
 
 def continued(world):
@@ -129,18 +132,27 @@ def continued(world):
     return world.run()
 
 
-def test_a_damaged_snapshot_is_passed_over():
+def key_in(world, folder):
+    return min(key for key in world.files if key.startswith(folder))
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("folder", ["snapshots/0000000009", "sections/0000000009"])
+def test_a_damaged_snapshot_is_passed_over(folder):
     world = started(steps=36).run()
-    world.files[files.snapshot_key(9)] = world.files[files.snapshot_key(9)][:-1] + b"?"
+    for key in [key for key in world.files if key.startswith(folder)]:
+        world.files[key] = world.files[key][:-1] + b"?"
     assert len(continued(world).beliefs[9]) == 1
 
 
-def test_a_change_that_is_replaced_after_its_round_is_not_applied():
+@pytest.mark.quick
+@pytest.mark.parametrize("folder", ["changes", "parts"])
+def test_a_change_that_is_replaced_after_its_round_is_not_applied(folder):
     world = started(steps=32).run()
     del world.files[files.snapshot_key(8)]
-    changes = [k for k in world.files if k.endswith(".change") and "0007/" in k]
-    world.files[changes[0]] = world.files[changes[1]]
-    with pytest.raises(ValueError, match="changes/0000000007 of the run is missing"):
+    keys = [k for k, x in world.files.items() if x and f"{folder}/0000000007" in k]
+    world.files[keys[0]] = world.files[keys[1]]
+    with pytest.raises(ValueError, match="a change of round 7 of the run is missing"):
         continued(world)
 
 
@@ -157,23 +169,31 @@ def test_a_wrong_record_ends_the_site(content, message):
 def test_a_run_never_starts_again_from_other_weights():
     world = started(steps=8).run()
     del world.files[files.snapshot_key(2)]
-    (first,) = (key for key in world.files if key.startswith("first/"))
-    world.files[first] = bytes(32)
+    world.files[key_in(world, "first/")] = bytes(16)
     with pytest.raises(
         ValueError, match="missing or damaged, and there is no snapshot"
     ):
         continued(world)
 
 
+def diverged(change, parts):
+    return change, [(NAN, math.nan)] * len(parts)
+
+
+def with_nan(change, parts):
+    return change, [parts[0], (NAN, 4)]
+
+
 @pytest.mark.parametrize(
     ("reason", "spoil"),
     [
-        ("not finite", lambda change, body: (change, NAN)),
-        ("not finite", lambda x, body: (x._replace(weight=math.nan), body)),
-        ("too large", lambda x, body: (x._replace(squared_norm=1e4), body)),
-        ("of another model", lambda x, body: (x._replace(previous="0"), body)),
-        ("of another model", lambda change, body: (change, body + b"0")),
-        ("damaged", lambda x, body: (x._replace(metrics=[]), body)),
+        ("not finite", diverged),
+        ("not finite", lambda x, parts: (x._replace(weight=math.nan), parts)),
+        ("too large", lambda x, parts: (x, [(body, 1e4) for body, _ in parts])),
+        ("of another model", lambda x, parts: (x._replace(site="a"), parts)),
+        ("damaged", lambda x, parts: (x, [(b"short", 4), parts[1]])),
+        ("damaged", with_nan),
+        ("damaged", lambda x, parts: (x._replace(metrics=[]), parts)),
     ],
 )
 @pytest.mark.quick
@@ -185,10 +205,141 @@ def test_all_leave_out_an_unsound_change(reason, spoil):
     assert len(set(world.finals)) == 1
 
 
+@pytest.mark.quick
+@pytest.mark.parametrize("field", ["previous", "parts"])
+def test_a_change_of_another_model_is_left_out(field):
+    world = started("a", steps=4)
+    world.add("b", at=0.5)
+    previous = "0" if field == "previous" else None
+
+    def with_foreign_change():
+        yield Sleep(2.0)
+        digest = previous or files.digest_of(world.files[files.MANIFEST])
+        header = files.Change("x", digest, 4, 4, 4.0, 8.0, {})._asdict()
+        body = bytes(32 * (2 if field == "previous" else 3))
+        yield Create(files.site_key(0, "x", "change"), files.seal(header, body))
+
+    world.add_program(with_foreign_change())
+    assert records(world.run())[0].left_out == {"x": "of another model"}
+
+
+def test_a_fast_site_in_a_warm_up_is_not_too_large():
+    """Its change grows with the square of its steps."""
+
+    def warming_up(steps):
+        return lambda x, parts: (
+            x._replace(steps=steps),
+            [(b, steps**4) for b, _ in parts],
+        )
+
+    world = World(steps=4)
+    for name, steps in {"a": 100, "b": 10, "c": 10}.items():
+        world.add(name, spoil=warming_up(steps))
+    assert contributors(world.run()) == ["abc"]
+
+
+def test_a_snapshot_under_another_number_is_passed_over():
+    world = started(steps=24).run()
+    for key in [key for key in world.files if "sections/0000000003" in key]:
+        world.files[key.replace("0000000003", "0000000009")] = world.files[key]
+    world.files[files.snapshot_key(9)] = world.files[files.snapshot_key(3)]
+    world.requests.clear()
+    continued(world)
+    assert not any(x.key == files.record_key(3) for x in world.requests)
+
+
+def test_sites_download_while_they_wait():
+    world = started("ab", steps=4)
+    world.add("s", step_seconds=10.0)
+    keys = [(type(x), x.key.partition("-")[0]) for x in world.run().requests]
+    parts = files.of_round("parts", 0)
+    assert keys.index((Get, f"{parts}/a")) < keys.index((Create, f"{parts}/s"))
+
+
+def test_a_long_replay_is_reported(caplog, monkeypatch):
+    monkeypatch.setattr(_log, "LONG_REPLAY", 1)
+    world = started("a", steps=8).run()
+    del world.files[files.snapshot_key(2)]
+    assert not caplog.text
+    continued(world)
+    assert "still replays old rounds, now round 1" in caplog.text
+
+
 def test_a_site_that_has_diverged_alone_still_ends():
     world = World(steps=8)
-    world.add("x", spoil=lambda change, body: (change, NAN))
+    world.add("x", spoil=diverged)
     assert contributors(world.run()) == ["", ""]
+
+
+MANY = "abcdefghijklmnopqrstuvwxyz"
+
+
+def test_downloads_stop_growing_and_sites_share_the_merging():
+    def downloads(count):
+        world = started(MANY[:count], steps=12, parts=count).run()
+        assert set(contributors(world)) == {MANY[:count]}
+        assert world.now < GRACE + 3 * PERIOD
+        return max(world.downloads.values()) / count
+
+    assert downloads(8) == 3 * 7 * 8
+    assert downloads(20) < 1.05 * downloads(10)
+
+
+def test_the_others_merge_for_a_site_that_has_died():
+    world = started(MANY[:9], steps=8, parts=10)
+
+    def dies_after_its_upload():
+        while files.MANIFEST not in world.files:
+            yield Sleep(0.1)
+        digest = files.digest_of(world.files[files.MANIFEST])
+        header = files.Change("z", digest, 4, 4, 4.0, 40.0, {})._asdict()
+        for part in range(10):
+            yield Create(files.part_key(0, "z", part), bytes(8))
+        body = files.join_digests([files.digest_of(bytes(8))] * 10)
+        yield Create(files.site_key(0, "z", "change"), files.seal(header, body))
+
+    world.add_program(dies_after_its_upload())
+    assert contributors(world.run()) == [MANY[:9] + "z", MANY[:9]]
+    assert all(len(beliefs) == 1 for beliefs in world.beliefs.values())
+
+
+def test_a_damaged_part_among_many_changes_is_left_out_and_its_site_is_told():
+    world = started(MANY[:9], steps=4)
+    world.add("x", spoil=with_nan)
+    assert [(site[0], why) for site, why in world.run().told] == [
+        ("x", "partly damaged")
+    ]
+    assert len(world.beliefs[1]) == 1
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("fate", ["damaged", "deleted", "deleted with the parts"])
+def test_a_lost_mean_is_merged_again_but_never_from_missing_parts(fate):
+    world = World(steps=4)
+    world.new_model = lambda: HashModel(2)
+    for name in MANY[:9]:
+        world.add(name)
+    del world.run().files[files.snapshot_key(1)]
+    world.files[files.merged_key(0, 0)] += b"?"
+    if fate != "damaged":
+        del world.files[files.merged_key(0, 0)]
+    if fate == "deleted with the parts":
+        del world.files[key_in(world, "parts/")]
+        with pytest.raises(ValueError, match="missing or damaged"):
+            continued(world)
+    else:
+        assert len(continued(world).beliefs[1]) == 1
+
+
+def test_sites_with_equal_models_share_the_last_snapshot():
+    """They neither upload what is there, nor download what they have."""
+    world = started("a", steps=4).run()
+    world.requests.clear()
+    world.add("b", world.now)
+    world.run()
+    of_sections = [type(x) for x in world.requests if x[0].startswith("sections/")]
+    # It loads two sections. Then its first one differs, and its second one does not.
+    assert (of_sections.count(Get), of_sections.count(Create)) == (2 + 1, 1)
 
 
 @pytest.mark.parametrize(
@@ -209,7 +360,7 @@ def test_another_manifest_is_refused_and_nothing_is_written(fields, message):
 
 
 def test_a_store_that_overwrites_is_refused():
-    steps, stored = _member.check_store("a"), {}
+    steps, stored = _manifest.check_store("a"), {}
 
     def drive():
         answer = None

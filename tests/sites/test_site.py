@@ -1,13 +1,12 @@
 """`dj.sites.Site` on a folder: its mathematics, its inputs, and its command."""
 
 import concurrent.futures
+import contextlib
 import functools
 import json
-import signal
-import subprocess
-import sys
+import threading
 import time
-from pathlib import Path
+import unittest.mock
 
 import jax
 import jax.numpy as jnp
@@ -21,9 +20,9 @@ from jax.sharding import PartitionSpec as P
 
 import decentral_jax as dj
 from decentral_jax.sites import __main__ as command
-from decentral_jax.sites import _site, _store
+from decentral_jax.sites import _background, _files, _layout, _plan, _scratch, _store
 
-Site = functools.partial(dj.sites.Site, poll=0.005)
+Site = functools.partial(dj.sites.Site, poll=0.005, overlap=False)
 RANDOM = np.random.default_rng(0)
 START = {
     "kernel": RANDOM.normal(size=(40, 30)).astype("float32"),
@@ -43,42 +42,190 @@ def in_threads(function, count):
         return list(pool.map(function, range(count)))
 
 
-@pytest.mark.parametrize("outer", ["adaptive", "average"])
-def test_sites_equal_the_algorithm_in_lock_step(outer, tmp_path, monkeypatch):
-    monkeypatch.setattr(_site, "SNAPSHOT_ROUNDS", 3)
+@pytest.fixture
+def small_files(monkeypatch):
+    """Divides `START` into four pieces, three parts, and two sections."""
+    for name, value in {"PIECE": 512, "SMALLEST_PART": 400, "SECTION": 1000}.items():
+        monkeypatch.setattr(_layout, name, value)
+    monkeypatch.setattr(_background, "SNAPSHOT_ROUNDS", 3)
+    assert len(_layout.Layout([5, 1200]).parts) == 3
+
+
+def trained_by_sites(folder, **options):
+    """Returns the model, of which all sites must have the same bits."""
     update = jax.jit(local_update)
 
     def train(worker):
-        options = {"period": PERIOD, "num_steps": STEPS, "outer": outer, "quorum": N}
-        with Site(START, tmp_path, **options) as site:
+        settings = {"period": PERIOD, "num_steps": STEPS, "quorum": N} | options
+        with Site(START, folder, **settings) as site:
             params = site.params
             while site.step < STEPS:
                 change = update(params, worker, site.step)
                 params = site.sync(optax.apply_updates(params, change))
             return site.finish(params)
 
-    exchange = dj.error_feedback(dj.compression.block_quantize(2))
-    if outer == "adaptive":
-        momentum, rounds = 1 - PERIOD / 120, STEPS // PERIOD
-        exchange = dj.adaptive_momentum(
-            exchange, momentum=momentum, num_exchanges=rounds
-        )
-    tx = dj.average_parameters(period=PERIOD, exchange=exchange)
+    models = in_threads(train, N)
+    for name in START:
+        assert len({np.asarray(model[name]).tobytes() for model in models}) == 1
+    return models[0]
 
-    def in_lock_step(worker):
+
+def exchange_of(outer):
+    exchange = dj.error_feedback(dj.compression.block_quantize(2))
+    if outer == "average":
+        return exchange
+    momentum, rounds = 1 - PERIOD / 120, STEPS // PERIOD
+    return dj.adaptive_momentum(exchange, momentum=momentum, num_exchanges=rounds)
+
+
+def assert_equals_workers(model, train):
+    expected = jax.jit(jax.vmap(train, axis_name="workers"))(jnp.arange(N))
+    for name in START:
+        np.testing.assert_allclose(model[name], expected[name][0], atol=1e-5)
+
+
+@pytest.mark.parametrize("outer", ["adaptive", "average"])
+def test_sites_equal_the_algorithm_in_lock_step(outer, tmp_path, small_files):
+    tx = dj.average_parameters(period=PERIOD, exchange=exchange_of(outer))
+
+    def train(worker):
         def step(t, carry):
             updates, state = tx.update(local_update(carry[0], worker, t), *carry[::-1])
             return optax.apply_updates(carry[0], updates), state
 
         return jax.lax.fori_loop(0, STEPS, step, (START, tx.init(START)))[0]
 
-    expected = jax.jit(jax.vmap(in_lock_step, axis_name="workers"))(jnp.arange(N))
-    models = in_threads(train, N)
-    for name in START:
-        assert len({np.asarray(model[name]).tobytes() for model in models}) == 1
-        np.testing.assert_allclose(models[0][name], expected[name][0], atol=1e-5)
-    snapshots = sorted(int(path.name) for path in (tmp_path / "snapshots").iterdir())
-    assert snapshots == [3, 6, 8]
+    assert_equals_workers(trained_by_sites(tmp_path, outer=outer), train)
+    snapshots = {int(path.name) for path in (tmp_path / "snapshots").iterdir()}
+    assert {3, 8} <= snapshots <= {3, 6, 8}  # a busy site leaves one out
+
+
+def test_half_of_the_steps_during_an_exchange_is_kept(
+    tmp_path, small_files, monkeypatch
+):
+    """Here, each result arrives as late as it can: after the next period."""
+    is_done = _background.Background.is_done
+    monkeypatch.setattr(
+        _background.Background,
+        "is_done",
+        lambda self, seconds=0: bool(seconds) and is_done(self, seconds),
+    )
+    tx = exchange_of("adaptive")
+
+    def train(worker):
+        def one_round(number, carry):
+            params, sent, common, state = carry
+            for t in range(PERIOD):
+                change = local_update(params, worker, number * PERIOD + t)
+                params = optax.apply_updates(params, change)
+            params = jax.tree.map(lambda x, z, y: z + (x - y) / 2, params, common, sent)
+            step, state = tx.update(optax.tree.sub(common, params), state, common)
+            return params, params, optax.tree.sub(common, step), state
+
+        carry = START, START, START, tx.init(START)
+        return jax.lax.fori_loop(0, STEPS // PERIOD, one_round, carry)[2]
+
+    assert_equals_workers(trained_by_sites(tmp_path, overlap=True), train)
+
+
+def test_a_merged_mean_is_rounded_to_bfloat16(tmp_path, small_files, monkeypatch):
+    exact = trained_by_sites(tmp_path / "exact", period=STEPS)["kernel"]
+    monkeypatch.setattr(_files, "MOST_UNMERGED", N - 1)
+    merged = trained_by_sites(tmp_path / "merged", period=STEPS)["kernel"]
+    change = np.asarray(START["kernel"] - exact).astype(jnp.bfloat16)
+    np.testing.assert_allclose(merged, START["kernel"] - change.astype("f"), atol=1e-6)
+    assert len(list(tmp_path.glob("merged/merged/*/*"))) == 3
+
+
+def test_training_goes_on_while_the_store_is_silent(tmp_path, monkeypatch):
+    answer, is_up = _store._answer, threading.Event()
+
+    def silent(request, store):
+        assert is_up.wait(60)
+        return answer(request, store)
+
+    with Site(jnp.zeros(1), tmp_path, period=4, overlap=True) as site:
+        params = site.params
+        monkeypatch.setattr(_store, "_answer", silent)
+        for _ in range(7):
+            params = site.sync(params + 1)
+        assert (site.step, site.round) == (7, 0)
+        is_up.set()
+        np.testing.assert_array_equal(site.params, [4])
+        np.testing.assert_array_equal(site.finish(params), [4 + 3 / 2])
+
+
+def test_an_error_leaves_at_once_although_a_round_waits(tmp_path):
+    sites = []
+
+    def fail():
+        options = {"period": 1, "quorum": 2, "overlap": True, "grace": 3600}
+        with Site(jnp.zeros(1), tmp_path, **options) as site:
+            sites.append(site)
+            site.sync(site.params + 1)
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        fail()
+    assert "site" not in [thread.name for thread in threading.enumerate()]
+    assert len(list(tmp_path.glob("changes/*/*.leaves"))) == 2
+    with pytest.raises(RuntimeError, match="left the run during an exchange"):
+        _ = sites[0].params
+
+
+def await_file(folder, pattern):
+    for _ in range(6000):
+        if any(folder.glob(pattern)):
+            return
+        time.sleep(0.01)
+    raise AssertionError(f"{pattern} does not appear")
+
+
+def test_a_site_that_jumps_to_the_last_step_ends_with_the_others(tmp_path):
+    """It has a whole period of further steps, which no other site would read."""
+    options = {"period": 1, "overlap": True, "grace": 0.0}
+    with Site(jnp.zeros(1), tmp_path, **options) as slow:
+        params = slow.params
+        with Site(jnp.zeros(1), tmp_path, **options) as fast:
+            other = fast.params
+            while fast.step < 4:
+                other = fast.sync(other + 1)
+            other = fast.finish(other)
+        params = slow.sync(slow.sync(params + 1) + 1)
+        assert slow.step == 4
+        np.testing.assert_array_equal(slow.finish(params), other)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("has_finished", [False, True])
+def test_a_site_slower_than_a_period_is_in_each_round(has_finished, tmp_path):
+    options = {"period": 4, "overlap": True, "grace": 90.0, "outer": "average"}
+    with (
+        Site(jnp.zeros(1), tmp_path, **options) as fast,
+        Site(jnp.zeros(1), tmp_path, **options) as slow,
+    ):
+        params, other = slow.params, fast.params
+        if has_finished:
+            params = slow.finish(params)
+        for number in range(3):
+            for _ in range(4):
+                other = fast.sync(other + 1)
+            for _ in range(6000):
+                if slow._background.others_are_ready():
+                    break
+                time.sleep(0.01)
+            params = slow.sync(params + 1)
+            await_file(tmp_path, f"changes/{number:010}/{slow.name}.change")
+            await_file(tmp_path, f"rounds/{number:010}.json")
+            record = json.loads((tmp_path / f"rounds/{number:010}.json").read_text())
+            assert sorted(x["steps"] for x in record["changes"].values()) == [1, 4]
+
+
+def test_a_diverged_site_drops_its_steps_during_the_exchange(tmp_path):
+    with Site(jnp.ones(1), tmp_path, period=2, overlap=True) as site:
+        params = site.sync(site.sync(site.params * np.nan))
+        np.testing.assert_array_equal(site.params, [1])
+        np.testing.assert_array_equal(site.sync(params), [1])
 
 
 def test_weights_set_the_shares_and_a_diverged_site_is_told(tmp_path, caplog):
@@ -120,18 +267,21 @@ def test_a_late_site_is_told_and_still_finishes_at_its_step(tmp_path, caplog):
 
 
 @pytest.mark.quick
+@pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit], ids=str)
-def test_results_keep_sharding_and_dtype(kind, tmp_path):
+def test_results_keep_sharding_and_dtype(kind, overlap, tmp_path):
     mesh = jax.make_mesh((4,), ("x",), axis_types=(kind,))
     sharding = NamedSharding(mesh, P("x"))
     with jax.set_mesh(mesh):
         params = jax.device_put(np.ones((8, 3), jnp.bfloat16), sharding)
-        with Site(params, tmp_path, period=1) as site:
+        with Site(params, tmp_path, period=1, overlap=overlap) as site:
             step = jax.jit(lambda x: x * 2, donate_argnums=0)
-            found = site.sync(step(site.params))
+            found = site.sync(step(site.sync(step(site.params))))
     assert found.sharding.is_equivalent_to(sharding, 2)
     assert found.dtype == jnp.bfloat16
-    np.testing.assert_array_equal(np.asarray(found, "float32"), np.full((8, 3), 2))
+    np.testing.assert_array_equal(
+        np.asarray(found, "float32"), np.full((8, 3), 3 if overlap else 4)
+    )
 
 
 def test_adapters_of_an_nnx_model_and_the_command(tmp_path, capsys):
@@ -143,13 +293,37 @@ def test_adapters_of_an_nnx_model_and_the_command(tmp_path, capsys):
     np.testing.assert_allclose(model.lora.lora_b[...], [[1, 1]])
     assert command.main([str(run)]) == 0
     printed = capsys.readouterr().out
-    assert f"round 0, to step 1\n  {site.name}: 1 steps, loss 2.5\n" in printed
+    assert (
+        f"round 0, to step 1, 2e-05 MB\n  {site.name}: 1 steps, loss 2.5\n" in printed
+    )
     assert command.main([str(run), "--export", str(file)]) == 0
     exported = safetensors.flax.load_file(file)
     np.testing.assert_array_equal(exported["lora/lora_a/value"], model.lora.lora_a[...])
     assert command.main([str(run), "--export", str(file)]) == 1
+    picture = tmp_path / "run.svg"
+    assert command.main([str(run), "--plot", str(picture)]) == 0
+    assert all(text in picture.read_text() for text in (site.name, "loss"))
     assert command.main([str(tmp_path)]) == 1
     assert "holds no run" in capsys.readouterr().err
+
+
+def test_the_command_follows_a_run_that_has_not_begun(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(command, "POLL", 0.01)
+    options = command._parser().parse_args([str(tmp_path), "--follow"])
+    driver, printed = _store.Driver(_store.open_store(tmp_path, create=False)), ""
+    with contextlib.closing(driver):
+        driver.start(command._command(options))
+        with Site(jnp.zeros(1), tmp_path, period=1, num_steps=2) as site:
+            site.sync(site.sync(site.params))
+        for _ in range(3000):
+            printed += capsys.readouterr().out
+            if "has reached its num_steps" in printed:
+                break
+            time.sleep(0.01)
+    assert "round 1, to step 2" in printed
+    assert printed.endswith("the run has reached its num_steps\n")
+    assert command.main([str(tmp_path), "--last", "1"]) == 0
+    assert "for the rounds 0 to 0, pass --last 2" in capsys.readouterr().out
 
 
 @pytest.mark.quick
@@ -195,8 +369,72 @@ def test_bad_calls_lose_no_steps(tmp_path):
             site.sync(params, weight=jnp.ones(2))
         with pytest.raises(ValueError, match="metrics must be single numbers"):
             site.sync(params, metrics={"loss": jnp.ones(2)})
+        with pytest.raises(ValueError, match="weight must be finite and at least 0"):
+            site.sync(params, weight=-1)
         assert site.step == 1
         np.testing.assert_array_equal(site.sync(params + 1), [2, 2])
+
+
+def test_a_bad_weight_on_a_device_raises_once_and_loses_nothing(tmp_path):
+    def train(i):
+        options = {"period": 1, "quorum": 2, "outer": "average", "overlap": True}
+        with Site(jnp.zeros(1), tmp_path, **options) as site:
+            params = site.sync(site.params + 8 * i)
+            with pytest.raises(ValueError, match="got nan in this round"):
+                site.sync(params, weight=jnp.array(np.nan))
+            return site.finish(site.sync(params))
+
+    np.testing.assert_array_equal(in_threads(train, 2), [[4], [4]])
+
+
+def test_a_weight_may_be_donated_later(tmp_path):
+    with Site(jnp.zeros(1), tmp_path, period=2) as site:
+        weight = jnp.array(1.0)
+        params = site.sync(site.params + 1, weight=weight)
+        weight.delete()
+        np.testing.assert_array_equal(site.sync(params), [1])
+
+
+def test_without_the_cpu_backend_a_site_does_not_start(tmp_path):
+    with (
+        unittest.mock.patch.object(jax, "local_devices", side_effect=RuntimeError),
+        pytest.raises(RuntimeError, match="JAX_PLATFORMS=cuda,cpu"),
+    ):
+        Site(np.zeros(1, "f"), tmp_path, period=1)
+
+
+def test_a_full_local_disk_is_named(tmp_path, monkeypatch):
+    full = functools.partial(open, "/dev/full", "r+b")
+    monkeypatch.setattr(_scratch.tempfile, "TemporaryFile", full)
+    with pytest.raises(OSError, match=r"No space left.*set TMPDIR"):
+        Site(jnp.zeros(1), tmp_path, period=1)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("most_unmerged", [N, N - 1])
+def test_the_plan_has_the_bytes_of_a_round(
+    most_unmerged, tmp_path, small_files, monkeypatch
+):
+    for module in _files, _plan:
+        monkeypatch.setattr(module, "MOST_UNMERGED", most_unmerged)
+    answer, counts = _store._answer, []
+
+    def counting(request, store):
+        found = answer(request, store)
+        if request[0].startswith(("parts/", "merged/")) and len(request) == 2:
+            is_upload = isinstance(request[1], bytes)
+            body = request[1] if is_upload else found or b""
+            if body and request[0].startswith("merged/"):
+                body = _files.unseal(body)[1]
+            counts.append((len(body) * is_upload, len(body) * (not is_upload)))
+        return found
+
+    monkeypatch.setattr(_store, "_answer", counting)
+    trained_by_sites(tmp_path, period=STEPS)
+    plan = dj.sites.plan(START, sites=N, bandwidth=1000, compute=0.01, period=STEPS)
+    np.testing.assert_allclose(np.sum(counts, 0) / N, [plan.upload, plan.download])
+    assert plan.round_seconds == (plan.upload + plan.download) / 1000
+    assert plan.waiting == 1 - 0.24 / plan.round_seconds
 
 
 def test_a_store_that_fails_costs_only_time(tmp_path, monkeypatch, caplog):
@@ -212,63 +450,3 @@ def test_a_store_that_fails_costs_only_time(tmp_path, monkeypatch, caplog):
         monkeypatch.setattr(_store, "_answer", failing)
         np.testing.assert_array_equal(site.sync(site.params + 1), [1, 1])
     assert "is asked again: No space left on device" in caplog.text
-
-
-@pytest.mark.slow
-def test_the_recipe_trains_one_model(tmp_path, monkeypatch):
-    monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")  # for the schedule
-    recipe = Path(__file__).parents[2] / "docs/recipes/train_site.py"
-
-    def train(_):
-        words = [sys.executable, recipe, tmp_path]
-        return subprocess.run(
-            words, capture_output=True, check=True, timeout=280
-        ).stdout
-
-    (printed,) = set(in_threads(train, 2))
-    assert float(printed.split()[-1]) < 0.5  # from 2.3
-
-
-PROGRAM = """
-import sys, time
-import decentral_jax as dj, numpy as np
-first = np.random.default_rng().normal(size=1000).astype("float32")
-with dj.sites.Site(first, sys.argv[1], period=5, grace=1.0, poll=0.02) as site:
-    params = site.params
-    while site.step < 150:
-        time.sleep(0.02)
-        params = site.sync(params - 0.1 * (params - 1))
-    print(np.asarray(site.finish(params)).tolist())
-"""
-
-
-@pytest.mark.slow
-def test_processes_end_with_one_model_after_kills_and_stops(tmp_path):
-    def start():
-        words = [sys.executable, "-c", PROGRAM, str(tmp_path)]
-        return subprocess.Popen(words, stdout=subprocess.PIPE)
-
-    def await_round(number):
-        for _ in range(2000):
-            if (tmp_path / f"rounds/{number:010}.json").exists():
-                return
-            time.sleep(0.05)
-        raise AssertionError(f"round {number} has not ended")
-
-    first, second = [start(), start()], []
-    try:
-        await_round(3)
-        for process in first:
-            process.kill()
-        second += [start(), start()]
-        await_round(14)
-        second[0].send_signal(signal.SIGSTOP)
-        await_round(22)
-        second[0].send_signal(signal.SIGCONT)
-        models = [json.loads(x.communicate(timeout=100)[0]) for x in second]
-    finally:
-        for process in (*first, *second):
-            process.kill()
-            process.communicate()
-    assert models[0] == models[1]
-    assert np.abs(np.array(models[0]) - 1).mean() < 0.01  # it began about 1 away

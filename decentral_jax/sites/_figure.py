@@ -1,0 +1,47 @@
+"""Draws the rounds of a run: who has contributed how much, and their metrics."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from matplotlib.figure import Figure
+
+from decentral_jax.sites._files import Record
+
+MOST_NAMES = 12  # in the legend
+
+
+def draw(records: Sequence[Record], path: Path) -> None:
+    """Writes a picture, in the format that the suffix of the path names."""
+    # By the title of a panel and the site: points (step of the run, value).
+    panels: dict[str, dict[str, list[tuple[int, float]]]] = {}
+    absences = []
+    for record in records:
+        for change in record.changes.values():
+            values = {"steps in the round": change.steps, **change.metrics}
+            for title, value in values.items():
+                points = panels.setdefault(title, {}).setdefault(change.site, [])
+                points.append((record.step, value))
+        absences += [record.step] * bool(record.missed or record.left_out)
+    if not panels:
+        raise ValueError("the run has no round with a change: draw it again later.")
+    figure = Figure(figsize=(8, 2.4 * len(panels) + 0.6), layout="constrained")
+    axes: Any = figure.subplots(len(panels), sharex=True, squeeze=False)[:, 0]
+    # Hollow markers of several shapes, so that equal values do not hide each other.
+    styles: dict[str, Any] = {
+        site: {"color": f"C{k}", "marker": "os^vD"[k % 5], "fillstyle": "none"}
+        for k, site in enumerate(panels["steps in the round"])
+    }
+    for axis, (title, lines) in zip(axes, panels.items(), strict=True):
+        for site, points in lines.items():
+            steps, values = zip(*points, strict=True)
+            axis.plot(steps, values, label=site, **styles[site])
+        axis.set_ylabel(title, parse_math=False)
+    axes[0].set_ylim(bottom=0)
+    if absences:
+        label = "a site is late, gone, or left out"
+        axes[0].plot(absences, [0] * len(absences), "kx", label=label, clip_on=False)
+    if len(styles) <= MOST_NAMES:
+        figure.legend(*axes[0].get_legend_handles_labels(), loc="outside right upper")
+    axes[-1].set_xlabel("step of the run")
+    figure.savefig(path)

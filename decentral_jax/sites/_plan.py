@@ -1,0 +1,94 @@
+"""Predicts the bytes and seconds of a run of sites, before it starts."""
+
+import math
+from typing import NamedTuple
+
+from decentral_jax._core.checks import check_int, check_interval
+from decentral_jax._core.numbers import PyTree
+from decentral_jax.sites._background import SNAPSHOT_ROUNDS
+from decentral_jax.sites._files import MOST_UNMERGED
+from decentral_jax.sites._layout import Layout
+from decentral_jax.sites._leaves import describe
+
+
+class Plan(NamedTuple):
+    """What a round costs. Bytes are the means over the sites, without headers."""
+
+    sites: int
+    upload: float  # bytes per site
+    download: float  # bytes per site
+    snapshot: int  # bytes; one site writes one every 20 rounds, and a newcomer reads it
+    exchange_seconds: float
+    round_seconds: float  # with `overlap`: the longer of the steps and the exchange
+    waiting: float  # share of these seconds in which a site does not compute
+
+    @property
+    def egress(self) -> float:
+        """Bytes that leave the store in a round, which clouds charge for."""
+        return self.sites * self.download
+
+    def __str__(self) -> str:
+        return (
+            f"A round takes {self.round_seconds:,.0f} s, of which a site waits "
+            f"{self.waiting:.0%}.\n"
+            f"Its exchange takes {self.exchange_seconds:,.0f} s: each site uploads "
+            f"{_size(self.upload)} and downloads {_size(self.download)}.\n"
+            f"Egress of the store: {_size(self.egress)} per round.\n"
+            f"A snapshot of {_size(self.snapshot)} is written every {SNAPSHOT_ROUNDS} "
+            "rounds, and read by each newcomer."
+        )
+
+
+def _size(nbytes: float) -> str:
+    units = "B", "kB", "MB", "GB", "TB", "PB"
+    power = min(int(math.log10(max(nbytes, 1)) / 3), len(units) - 1)
+    return f"{nbytes / 1000**power:.1f} {units[power]}"
+
+
+def plan(
+    params: PyTree, *, sites: int, bandwidth: float, compute: float, period: int
+) -> Plan:
+    """Predicts the seconds of a round, and the bytes that a cloud charges for.
+
+    An exchange is taken to last as long as its upload plus its download. Latency,
+    compression, and the outer step add to that; the page "Measurements" says how much.
+
+    Args:
+      params: Arrays, or `jax.ShapeDtypeStruct`.
+      sites: Number of sites.
+      bandwidth: Bytes per second between the slowest site and the store.
+      compute: Seconds of one step at the fastest site.
+      period: As in `Site`.
+
+    Raises:
+      TypeError, ValueError: If an argument is invalid.
+
+    Example:
+      >>> import decentral_jax as dj, jax
+      >>> params = jax.ShapeDtypeStruct((82_000_000,), "float32")
+      >>> print(dj.sites.plan(params, sites=4, bandwidth=6.25e6, compute=1, period=30))
+      A round takes 30 s, of which a site waits 0%.
+      Its exchange takes 14 s: each site uploads 21.8 MB and downloads 65.3 MB.
+      Egress of the store: 261.4 MB per round.
+      A snapshot of 656.0 MB is written every 20 rounds, and read by each newcomer.
+    """
+    sites = check_int("sites", sites, minimum=1)
+    period = check_int("period", period, minimum=1)
+    compute = float(check_interval("compute", compute, 0.0, math.inf, closed="neither"))
+    bandwidth = float(check_interval("bandwidth", bandwidth, 0.0, math.inf, "neither"))
+    if bandwidth < 1000:
+        raise ValueError(
+            f"bandwidth must be in bytes per second, got {bandwidth:g}: for 50 Mbit/s, "
+            "pass 6.25e6."
+        )
+    layout = Layout([math.prod(x["shape"]) for x in describe(params).values()])
+    change, mean = sum(layout.part_bytes), sum(layout.merged_bytes)
+    upload, download = change, (sites - 1) * change
+    if sites > MOST_UNMERGED:
+        # A site merges its share of all other changes, and reads the whole mean back.
+        upload += mean / sites
+        download = download / sites + mean
+    exchange = (upload + download) / bandwidth
+    seconds = max(period * compute, exchange)
+    waiting = 1 - period * compute / seconds
+    return Plan(sites, upload, download, 8 * layout.size, exchange, seconds, waiting)

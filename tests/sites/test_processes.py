@@ -1,0 +1,117 @@
+"""Sites as real processes: the launcher, the recipes, and larger jobs."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+RECIPES = Path(__file__).parents[2] / "docs/recipes"
+LAUNCH = [sys.executable, "-m", "decentral_jax.launch"]
+
+
+def results(output):
+    """Returns what the processes have printed after the word "result"."""
+    lines = output.splitlines()
+    return [json.loads(x.partition("result")[2]) for x in lines if "result" in x]
+
+
+@pytest.mark.slow
+def test_the_recipe_trains_one_model(tmp_path, monkeypatch):
+    monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")  # for the schedule
+    words = [*LAUNCH, "--sites", "2", RECIPES / "train_site.py", tmp_path]
+    done = subprocess.run(words, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stderr
+    first, second = (float(line.split()[-1]) for line in done.stdout.splitlines())
+    assert first == second < 0.5  # from 2.3
+
+
+DIES_ONCE = """
+import os, pathlib, signal, sys
+marker = pathlib.Path(sys.argv[1]) / os.environ["JAX_CUDA_VISIBLE_DEVICES"]
+if not marker.exists():
+    marker.touch()
+    os.kill(os.getpid(), signal.SIGKILL)
+names = [x for x in os.environ if "COORDINATOR" in x or "DECENTRAL_JAX_P" in x]
+print("result", len(names))
+"""
+
+
+def test_the_launcher_starts_sites_again_and_tells_them_nothing(tmp_path):
+    script = tmp_path / "site.py"
+    script.write_text(DIES_ONCE)
+    words = [*LAUNCH, "--sites", "2", script, tmp_path]
+    done = subprocess.run(words, capture_output=True, text=True, timeout=100)
+    assert (done.returncode, results(done.stdout)) == (0, [0, 0])
+    assert "site 1 ended with 137: restarting it" in done.stderr
+
+
+SHARDED = """
+import json, sys
+import decentral_jax as dj, jax, jax.numpy as jnp, numpy as np
+from jax.sharding import AxisType, NamedSharding, PartitionSpec as P
+from decentral_jax.sites import _leaves
+
+_leaves.CHUNK_BYTES = 16
+dj.initialize()
+folder, kind, rate = sys.argv[1], getattr(AxisType, sys.argv[2]), float(sys.argv[3])
+overlap = kind == AxisType.Explicit
+mesh = jax.make_mesh((jax.device_count(),), ("x",), axis_types=(kind,))
+jax.set_mesh(mesh)
+shardings = [NamedSharding(mesh, x) for x in (P(None, "x"), P())]
+first = [np.arange(24.0, dtype="f").reshape(3, 8), np.ones((), jnp.bfloat16)]
+place = lambda x, s: jax.make_array_from_callback(x.shape, s, lambda index: x[index])
+params = list(map(place, first, shardings))
+# Each entry moves by another amount of one of two sizes, which two bits keep.
+moves = np.float32([1, -1, 1, 1, -4, -1, -1, 4] * 3).reshape(3, 8)
+moves = place(rate * moves, shardings[0])
+step = jax.jit(lambda x, moves: [x[0] + moves, x[1] + rate], donate_argnums=0)
+
+options = {"outer": "average", "quorum": 2, "poll": 0.05, "overlap": overlap}
+with dj.sites.Site(params, folder, period=3, **options) as site:
+    params = site.params
+    while site.step < 7:
+        params = site.sync(step(params, moves))
+    params = site.finish(params)
+assert all(x.sharding.is_equivalent_to(s, x.ndim) for x, s in zip(params, shardings))
+try:
+    dj.sites.Site(params, folder, period=4, **options)
+except ValueError as error:
+    message = str(error)
+whole = jax.jit(lambda x: x, out_shardings=shardings[1])(params)
+print("result", json.dumps([site.name, message, whole[0].tolist(), float(whole[1])]))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["Auto", "Explicit"])
+def test_a_site_of_two_processes_trains_with_a_site_of_one(kind, tmp_path):
+    script = tmp_path / "job.py"
+    script.write_text(SHARDED)
+    sizes = {"1": ["--processes", "2"], "3": ["--sites", "1"]}
+    jobs = [
+        subprocess.Popen(
+            [*LAUNCH, *size, "--devices", "2", script, tmp_path / "run", kind, rate],
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        for rate, size in sizes.items()
+    ]
+    try:
+        printed = [results(job.communicate(timeout=200)[0]) for job in jobs]
+    finally:
+        for job in jobs:
+            job.terminate()
+            job.communicate()
+    (first, second), (alone,) = printed
+    assert first == second
+    assert first[1].startswith("the run has period = 3, and this site 4")
+    assert first[1:] == alone[1:]
+    moves = np.reshape([1, -1, 1, 1, -4, -1, -1, 4] * 3, (3, 8))
+    # With overlap, steps during the two exchanges count half: from 2 to 4 of them.
+    steps = (first[3] - 1) / 2
+    assert steps == 7 if kind == "Auto" else 5 <= steps <= 6
+    moved = np.array(first[2]) - np.arange(24).reshape(3, 8)
+    np.testing.assert_allclose(moved, 2 * steps * moves, rtol=0.01)
