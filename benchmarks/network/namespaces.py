@@ -145,7 +145,7 @@ class Hosts:
         """Returns a command line that runs a command on host i."""
         return ["ip", "netns", "exec", f"djx{i}", *command]
 
-    def limit(self, megabits: float | None) -> None:
+    def limit(self, megabits: float | None, queue: str = QUEUE) -> None:
         """Limits each link in both directions, in Mbit/s; None removes the limit."""
         for i in range(self.number):
             ends = ("eth0", ("-n", f"djx{i}")), (f"djxv{i}", ())
@@ -155,7 +155,7 @@ class Hosts:
                 if megabits is not None:
                     _run(
                         *(at, "add dev", device, "root tbf rate"),
-                        f"{megabits}mbit burst {burst(megabits)} latency {QUEUE}",
+                        f"{megabits}mbit burst {burst(megabits)} latency {queue}",
                     )
 
     def sent(self) -> np.ndarray:

@@ -1,0 +1,1 @@
+"""Measurements of `dj.sites`: failures, real sizes, many sites, and torchft."""

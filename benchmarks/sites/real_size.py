@@ -1,0 +1,170 @@
+"""Sites with a real model's size on slow links: seconds, waiting, and memory.
+
+`python -m benchmarks.sites.real_size`, as root, runs four sites with DistilGPT-2's
+shapes and default settings, in network namespaces. Two are behind a home router, and
+two behind a cloud's. Each has 50 Mbit/s in both directions, and SeaweedFS, with TLS, is
+60 ms away. A step sleeps in place of an accelerator.
+
+The bytes of an exchange are those of `dj.sites.plan`: one change up, and the others
+down. Memory is a site's peak beyond that before `Site`, including the parameters that
+`sync` returns, which on an accelerator would not count.
+"""
+
+import contextlib
+import json
+import logging
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+import decentral_jax as dj
+from benchmarks.network.namespaces import Hosts
+from benchmarks.sites import internet
+from benchmarks.sites.bucket import Bucket
+from benchmarks.support import command
+from benchmarks.support.timing import machine
+
+# How long packets may wait for a link. With the default delay, plain TCP then gets 47
+# of the 50 Mbit/s, and with a switch's 20 ms, only 30.
+QUEUE = "150ms"
+SITES, WIDTH = 4, 768
+_DENSE = [(WIDTH, 3 * WIDTH), (WIDTH, WIDTH), (WIDTH, 4 * WIDTH), (4 * WIDTH, WIDTH)]
+_LAYER = [*_DENSE, *(shape[1:] for shape in _DENSE), *4 * [(WIDTH,)]]
+SHAPES = [(50_257, WIDTH), (1024, WIDTH), *6 * _LAYER, (WIDTH,), (WIDTH,)]
+
+
+def memory(field: str) -> int:
+    """Returns bytes of this process: VmRSS at present, or VmHWM at most."""
+    found = re.search(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())
+    assert found
+    return 1024 * int(found[1])
+
+
+def train(rounds: int, period: int, step_seconds: float) -> dict[str, Any]:
+    """Runs one site, and returns what it has measured."""
+    exchanges = []
+
+    def note(record: logging.LogRecord) -> bool:
+        if record.levelno == logging.INFO and isinstance(record.args, tuple):
+            exchanges.append(record.args[1])
+        return record.levelno > logging.INFO
+
+    logger = logging.getLogger("decentral_jax.sites")
+    logger.setLevel(logging.INFO)
+    logger.addFilter(note)
+
+    def move(params, phase):
+        return [x + 1e-3 * jnp.sin(1e3 * x + phase) for x in params]
+
+    # All sites begin with the same weights, as in fine-tuning.
+    rng = np.random.default_rng(0)
+    params = [jnp.array(rng.standard_normal(shape, "f")) for shape in SHAPES]
+    step = jax.jit(move, donate_argnums=0)
+    params = jax.block_until_ready(step(params, 0.0))
+    size, before = sum(x.nbytes for x in params), memory("VmRSS")
+    Path("/proc/self/clear_refs").write_text("5")  # forgets the peak
+    times, waiting = [time.monotonic()], 0.0
+    with dj.sites.Site(params, "s3://runs/real-size", period=period) as site:
+        params = site.params
+        times.append(time.monotonic())
+        while site.step < rounds * period:
+            end = time.monotonic() + step_seconds
+            # Rarely, to leave the cores to the exchanges.
+            if site.step % period == period // 2:
+                params = jax.block_until_ready(step(params, float(site.seed % 100)))
+            time.sleep(max(end - time.monotonic(), 0))
+            start = time.monotonic()
+            params = site.sync(params)
+            waiting += time.monotonic() - start
+        times.append(time.monotonic())
+        params = site.finish(params)
+        times.append(time.monotonic())
+    start, training, finish = np.diff(times)
+    return {
+        "exchanges": exchanges,
+        "computing": 1 - waiting / training,
+        "waiting": waiting / rounds,
+        "models": (memory("VmHWM") - before) / size,
+        "start": start,
+        "finish": finish,
+        "sum": float(params[0].sum()),
+    }
+
+
+def report(results: list[dict[str, Any]], plan: dj.sites.Plan, received: float) -> None:
+    """Prints the results of all sites."""
+
+    def spread(name: str, form: str) -> str:
+        values = [result[name] for result in results]
+        return f"{min(values):{form}} to {max(values):{form}}"
+
+    print(f"{machine()}\n{plan}")
+    print(f"each site has received {received / 1e6:.1f} MB per round, with headers")
+    for number, seconds in enumerate(
+        zip(*(x["exchanges"] for x in results), strict=False)
+    ):
+        ratio = max(seconds) / plan.exchange_seconds
+        print(
+            f"exchange {number}: {min(seconds):.1f} to {max(seconds):.1f} s, at most "
+            f"{ratio:.2f} times its bytes over the link"
+        )
+    print(f"computing: {spread('computing', '.1%')} of the time")
+    print(f"in sync: {spread('waiting', '.2f')} s per round")
+    print(f"memory beyond the parameters: {spread('models', '.2f')} models")
+    print(f"start: {spread('start', '.0f')} s, finish: {spread('finish', '.0f')} s")
+    print(f"different final models: {len({result['sum'] for result in results})}")
+
+
+def main() -> None:
+    """Runs the benchmark and prints the results."""
+    parser = command.parser(__doc__)
+    parser.add_argument("--rounds", type=int, default=6)
+    parser.add_argument("--period", type=int, default=100)
+    parser.add_argument("--step-seconds", type=float, default=0.5)
+    parser.add_argument("--mbit", type=float, default=50)
+    parser.add_argument("--round-trip", type=float, default=60, help="milliseconds")
+    parser.add_argument("--site", action="store_true", help="be one of the sites")
+    options = parser.parse_args()
+    if options.site:
+        print(json.dumps(train(options.rounds, options.period, options.step_seconds)))
+        return
+    with contextlib.ExitStack() as stack:
+        enter = stack.enter_context
+        hosts = enter(Hosts(SITES + 1))
+        internet.limit_sites(hosts, options.mbit, QUEUE)
+        enter(internet.delayed(hosts, SITES, options.round_trip))
+        folder = Path(enter(tempfile.TemporaryDirectory()))
+        bucket = enter(Bucket(folder, hosts.address(SITES), hosts.inside(SITES)))
+        sites = []
+        for i in range(SITES):
+            words = enter(internet.behind_router(hosts, i, one_to_one=i % 2 == 0))
+            words += [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--site"]
+            environment = os.environ | bucket.variables()
+            site = enter(
+                subprocess.Popen(words, env=environment, stdout=subprocess.PIPE)
+            )
+            stack.callback(site.kill)
+            sites.append(site)
+        results = [json.loads(site.communicate()[0]) for site in sites]
+        received = hosts.sent()[0, SITES] / SITES / options.rounds
+    plan = dj.sites.plan(
+        [jax.ShapeDtypeStruct(shape, "float32") for shape in SHAPES],
+        sites=SITES,
+        bandwidth=options.mbit * 1e6 / 8,
+        compute=options.step_seconds,
+        period=options.period,
+    )
+    report(results, plan, received)
+
+
+if __name__ == "__main__":
+    command.run(main)
