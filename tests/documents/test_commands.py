@@ -115,7 +115,7 @@ def launches(command):
     with mock.patch.object(launch, "run", return_value=0) as run:
         launch.main(shlex.split(command)[3:])
     started = run.call_args.args[0]
-    assert (ROOT / "docs" / "recipes" / started[2]).exists()
+    assert any((x / started[2]).exists() for x in (ROOT, ROOT / "docs" / "recipes"))
 
 
 def runs_tests(command):
@@ -154,6 +154,12 @@ def in_ci(command):
     raise AssertionError("no command in .github/workflows/ci.yml contains its words")
 
 
+def installs_as_ci(command):
+    """CI installs the same packages from conda-forge."""
+    packages = command.partition("-c conda-forge ")[2]
+    assert f"  {packages}\n" in (ROOT / ".ci" / "run").read_text()
+
+
 def is_set(command):
     """Tests or benchmarks set the same variables to the same values."""
     for word in shlex.split(command)[1:]:
@@ -176,9 +182,16 @@ COVERED = {
     r"python -m decentral_jax\.peers .*": [
         "tests/peers/test_peers.py::test_running_peers_can_be_watched"
     ],
-    r"python -m decentral_jax\.sites \S+( --follow| --export \S+)?": [
+    r"python -m decentral_jax\.sites \S+( --follow| --(export|plot) \S+)?": [
         "tests/sites/test_site.py::test_adapters_of_an_nnx_model_and_the_command"
     ],
+    r"python docs/examples/fine_tuning_sites\.py \S+ --lora --steps \d+": [
+        "tests/documents/test_examples.py::test_sites_fine_tune_and_continue"
+    ],
+    r"PATH=\S+ bash serve_bucket\.sh \w+ \S+ \d+|source site/bucket\.env": [
+        "tests/sites/test_failures.py::test_one_model_on_the_recipes_server"
+    ],
+    r"micromamba create .*": [installs_as_ci],
     r"sbatch slurm\.sh": [f"{RECIPES}slurm"],
     r"bash mpirun\.sh \S+ \d+ --hostfile \S+": [f"{RECIPES}open_mpi"],
     r"kubectl apply -f jobset\.yaml": [f"{RECIPES}jobset"],

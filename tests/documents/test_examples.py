@@ -3,6 +3,7 @@
 import functools
 import json
 import re
+import sys
 from pathlib import Path
 
 import jax
@@ -179,6 +180,27 @@ def test_fine_tuning_saves_what_it_has_learned(options, tmp_path, standard_promo
     new = module.load_file(saved / "model.safetensors")
     shapes = {name: x.shape for name, x in weights.items()}
     assert {name: x.shape for name, x in new.items()} == shapes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [[], ["--lora"]], ids=["all", "lora"])
+def test_sites_fine_tune_and_continue(
+    options, tmp_path, standard_promotion, monkeypatch, capsys
+):
+    folder, text = tmp_path / "model", tmp_path / "text"
+    write_gpt2(folder)
+    text.write_text("0123456789\n" * 1000)
+    base = load("fine_tuning")
+    base.LENGTH, base.RATE, base.LORA_RATE = 16, 0.03, 0.03
+    monkeypatch.setitem(sys.modules, "fine_tuning", base)
+    main = load("fine_tuning_sites").main
+    words = [str(tmp_path / "run"), *options, f"--text={text}", f"--model={folder}"]
+    loss = main(words)
+    assert loss < 5.5  # 6.54 without training
+    capsys.readouterr()
+    assert main([*words, f"--save={tmp_path / 'saved'}"]) == loss
+    assert "starts at step 40\ntest loss" in capsys.readouterr().out
+    assert (tmp_path / "saved/model.safetensors").exists()
 
 
 @pytest.mark.slow
