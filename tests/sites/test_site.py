@@ -118,7 +118,8 @@ def test_half_of_the_steps_during_an_exchange_is_kept(
             for t in range(PERIOD):
                 change = local_update(params, worker, number * PERIOD + t)
                 params = optax.apply_updates(params, change)
-            params = jax.tree.map(lambda x, z, y: z + (x - y) / 2, params, common, sent)
+            kept = jnp.where(number == 0, 1.0, 0.5)  # the first period has no exchange
+            params = optax.tree.add_scale(common, kept, optax.tree.sub(params, sent))
             step, state = tx.update(optax.tree.sub(common, params), state, common)
             return params, params, optax.tree.sub(common, step), state
 
