@@ -29,7 +29,7 @@ from decentral_jax.transforms._adaptive_momentum import (
 
 FLOAT = np.dtype("<f4")
 # The share of the steps during an exchange that is added to its result. They partly
-# repeat what the exchange brings: keeping all or none cost twice as much loss.
+# repeat what the exchange brings: keeping all or none costs more loss.
 KEPT = 0.5
 
 Payload = tuple[np.ndarray, np.ndarray]  # bit planes and magnitudes of a piece

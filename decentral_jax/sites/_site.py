@@ -57,7 +57,7 @@ class Site:
       quorum: Number of sites whose changes a round needs. As soon as so many have ended
         their steps, the others end theirs, too. With fewer sites, the run waits.
       grace: Seconds for which a round then waits for the other sites of the last one.
-        The slowest one needs a step and a whole exchange.
+        It must cover one step and one whole exchange of the slowest site.
       poll: Seconds between two questions to the store.
       name: Letters, digits, "-", and "_" by which the log calls this site; by default,
         the name of the machine. Each start appends other random digits to it.

@@ -18,7 +18,7 @@ from experiments.training import resuming
 
 @dataclasses.dataclass
 class Quality(settings.RunOptions):
-    """Measures what dj.send_less costs in loss; takes about three hours on one core."""
+    """Measures what dj.send_less costs in loss; takes about four hours on one core."""
 
     data_dir: Path | None = None
     """Folder with MNIST, CIFAR-10, Shakespeare, and WikiText-2."""
