@@ -8,7 +8,7 @@ import collections
 import contextlib
 import fcntl
 import io
-import select
+import os
 import shutil
 import struct
 import subprocess
@@ -23,6 +23,8 @@ from experiments.errors import UsageError
 # the offloads, of checksums and of TCP's segments, let many packets pass as one frame.
 TUNSETIFF, TUNSETOFFLOAD = 0x400454CA, 0x400454D0
 TAP_FLAGS, OFFLOADS = 0x0002 | 0x1000 | 0x4000, 0x01 | 0x02
+# Seconds between two looks for frames. To wake up for each one takes a third of a core.
+TICK = 0.002
 
 
 def _run(line: str, check: bool = True) -> None:
@@ -97,6 +99,7 @@ def _tap(name: str, bridge: str) -> Iterator[io.FileIO]:
     with io.FileIO("/dev/net/tun", "r+") as tap:
         fcntl.ioctl(tap, TUNSETIFF, struct.pack("16sH22x", name.encode(), TAP_FLAGS))
         fcntl.ioctl(tap, TUNSETOFFLOAD, OFFLOADS)
+        os.set_blocking(tap.fileno(), False)
         _run(f"ip link set {name} txqueuelen 10000 master {bridge} up")
         yield tap
 
@@ -104,11 +107,11 @@ def _tap(name: str, bridge: str) -> Iterator[io.FileIO]:
 def _forward(ends: list[io.FileIO], seconds: float, is_over: threading.Event) -> None:
     """Writes each frame of one end to the other one, so many seconds later."""
     waiting: collections.deque[tuple[float, io.FileIO, bytes]] = collections.deque()
-    while not is_over.is_set():
-        timeout = max(waiting[0][0] - time.monotonic(), 0) if waiting else 0.1
-        for end in select.select(ends, [], [], timeout)[0]:
-            other = ends[end is ends[0]]
-            waiting.append((time.monotonic() + seconds, other, end.read(2**17)))
-        while waiting and waiting[0][0] <= time.monotonic():
+    while not is_over.wait(TICK):
+        now = time.monotonic()
+        for end, other in ends, reversed(ends):
+            while frame := end.read(2**17):
+                waiting.append((now + seconds - TICK, other, frame))
+        while waiting and waiting[0][0] <= now:
             _, end, frame = waiting.popleft()
             end.write(frame)

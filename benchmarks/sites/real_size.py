@@ -11,6 +11,7 @@ down. Memory is a site's peak beyond that before `Site`, including the parameter
 """
 
 import contextlib
+import itertools
 import json
 import logging
 import os
@@ -144,9 +145,12 @@ def main() -> None:
         enter(internet.delayed(hosts, SITES, options.round_trip))
         folder = Path(enter(tempfile.TemporaryDirectory()))
         bucket = enter(Bucket(folder, hosts.address(SITES), hosts.inside(SITES)))
-        sites = []
+        sites, cores = [], itertools.cycle(os.sched_getaffinity(0))
         for i in range(SITES):
             words = enter(internet.behind_router(hosts, i, one_to_one=i % 2 == 0))
+            # The network and the store stand for other machines, and must not wait.
+            # On one core, XLA's threads do not take each other's time.
+            words += ["nice", "-n", "19", "taskset", "-c", str(next(cores))]
             words += [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--site"]
             environment = os.environ | bucket.variables()
             site = enter(

@@ -1,16 +1,18 @@
 """What a site does alongside its training, in its first process."""
 
 import concurrent.futures
+import functools
 import logging
 import time
 from typing import Any
 
-from decentral_jax.sites import _snapshots, _store
+from decentral_jax.sites import _pieces, _snapshots, _store
 from decentral_jax.sites._files import Change, Record
 from decentral_jax.sites._manifest import agree_on_manifest, check_store
 from decentral_jax.sites._member import Member, Timing
-from decentral_jax.sites._model import CommonModel, OwnChange
-from decentral_jax.sites._requests import Sleep, Steps
+from decentral_jax.sites._model import CommonModel
+from decentral_jax.sites._own_change import OwnChange
+from decentral_jax.sites._requests import Compute, Sleep, Steps
 
 logger = logging.getLogger(__package__)
 
@@ -88,7 +90,14 @@ class Background:
         manifest = yield from agree_on_manifest(self._name, self._settings, first, poll)
         self.member = Member(self._name, manifest, self.model, self._timing)
         yield from self.member.join(first)
-        self._watching = self._driver.start(self._watch())
+        self._watching = self._driver.start(self._prepare_and_watch())
+
+    def _prepare_and_watch(self) -> Steps[None]:
+        """Compiles during the first steps, so that the first exchange need not."""
+        fades = self._settings["num_steps"] is not None
+        for size in {piece.size for piece in self.model.layout.pieces}:
+            yield Compute(functools.partial(_pieces.compile_for, size, fades))
+        yield from self._watch()
 
     def _finish(self) -> Steps[None]:
         yield from self.member.finish()

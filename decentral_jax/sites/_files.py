@@ -5,7 +5,8 @@
 | `manifest.json`              | format, settings, and the digests of the first model |
 | `first/DIGEST`               | a section of the first model                         |
 | `rounds/NUMBER.json`         | the record of a round; never deleted                 |
-| `changes/NUMBER/SITE.NOTICE` | empty: the site `joins`, is `ready`, or `leaves`     |
+| `changes/NUMBER/SITE.NOTICE` | empty: the site `joins` or `leaves`                  |
+| `changes/NUMBER/SITE.ready`  | its weight as a little-endian float64: only a hint   |
 | `changes/NUMBER/SITE.change` | sealed: a `Change`, and the digests of its parts     |
 | `parts/NUMBER/SITE.K`        | part K of that change, compressed                    |
 | `merged/NUMBER/K`            | sealed: part K of the mean of more than 8 changes    |

@@ -6,17 +6,30 @@ Like all of the protocol, this module has no sockets, threads, clocks, or arrays
 
 import logging
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Any, NamedTuple, Protocol
 
 from decentral_jax.sites import _files as files
 from decentral_jax.sites._files import Body, Change, Position, Record
 from decentral_jax.sites._manifest import parse_manifest
-from decentral_jax.sites._requests import Get, List, Sleep, Steps, Together
+from decentral_jax.sites._requests import Compute, Get, List, Sleep, Steps, Together
 from decentral_jax.sites._transfers import TRIES, Sections, download_sections
 
 logger = logging.getLogger(__package__)
 
 LONG_REPLAY = 40  # rounds, twice as many as from one snapshot to the next
+FIRST_PAUSE = 0.02  # seconds of a site that waits
+
+
+class Mean(Protocol):
+    """The weighted mean of changes, which gets its parts in any order."""
+
+    def add(self, part: int, bodies: Sequence[Body]) -> None:
+        """Takes one part of each change."""
+        ...
+
+    def add_merged(self, part: int, body: Body) -> None:
+        """Takes a result of `Model.merge`."""
+        ...
 
 
 class Model(Protocol):
@@ -48,20 +61,21 @@ class Model(Protocol):
         """Returns a part of the mean of the changes. An empty body counts as 0."""
         ...
 
-    def apply(
-        self, changes: Sequence[Change], parts: Sequence[Sequence[Body]], step: int
-    ) -> None:
-        """Takes the outer step of a round that ends at this step of the run.
-
-        `parts[k]` has part k of each change.
-        """
+    def new_mean(self, weights: Sequence[float]) -> Mean:
+        """Returns a mean without parts, for the model as it is now."""
         ...
 
-    def apply_merged(
-        self, changes: Sequence[Change], parts: Sequence[Body], step: int
-    ) -> None:
-        """Takes that step with the results of `merge`."""
+    def apply(self, changes: Sequence[Change], mean: Any, step: int) -> None:
+        """Takes the outer step with a whole mean, for a round that ends at a step."""
         ...
+
+
+class _PartialMean(NamedTuple):
+    """A mean, and what has gone into it."""
+
+    weights: list[float]
+    mean: Mean
+    bodies: dict[int, list[bytes]]  # by the numbers of the parts
 
 
 class Follower:
@@ -79,6 +93,9 @@ class Follower:
         self._first = parse_manifest(manifest)["first"]
         self._poll = poll
         self._downloaded: dict[str, bytes] = {}  # files of the present round, by key
+        self._under_way: set[str] = set()  # keys of downloads
+        self._sound: set[tuple[str, str]] = set()  # keys and digests of checked parts
+        self._mean: _PartialMean | None = None  # of the present round
 
     def start(self, guess: Sections) -> Steps[None]:
         """Loads the run's present model; `guess` may have sections of its first one."""
@@ -137,12 +154,19 @@ class Follower:
     def _move_to(self, position: Position) -> None:
         self.position = position
         self._downloaded = {}
+        self._sound = set()
+        self._mean = None
 
     # Changes
 
     def _download(self, key: str, max_bytes: int) -> Steps[bytes | None]:
+        while key in self._under_way:
+            yield Sleep(FIRST_PAUSE)
         if key not in self._downloaded:
-            if (content := (yield Get(key, max_bytes))) is None:
+            self._under_way.add(key)
+            content = yield Get(key, max_bytes)
+            self._under_way.remove(key)
+            if content is None:
                 return None
             self._downloaded[key] = content
         return self._downloaded[key]
@@ -152,6 +176,7 @@ class Follower:
         content = yield from self._download(key, max_bytes)
         if content is not None and files.digest_of(content) != digest:
             del self._downloaded[key]
+            self._sound = {x for x in self._sound if x[0] != key}
             return b""
         return content
 
@@ -163,9 +188,12 @@ class Follower:
         """Returns a part of a change; None if it is missing, and b"" if unsound."""
         key = files.part_key(self.position.round, site, part)
         length = self.model.part_bytes[part]
-        body = yield from self._verified(key, digest, length)
-        if body and not (len(body) == length and self.model.is_finite(part, body)):
-            return b""
+        if (key, digest) in self._sound:
+            return self._downloaded[key]
+        if body := (yield from self._verified(key, digest, length)):
+            if not (len(body) == length and self.model.is_finite(part, body)):
+                return b""
+            self._sound.add((key, digest))
         return body
 
     def _digests_of_parts(self, record: Record) -> Steps[dict[str, list[str]] | None]:
@@ -188,19 +216,46 @@ class Follower:
         reads = [self._get_part(site, part, x[part]) for site, x in digests.items()]
         return (yield Together(reads))
 
-    def _get_all_parts(self, digests: dict[str, list[str]]) -> Steps[list[list]]:
-        """Returns the results of `_get_parts` for each part."""
-        parts = range(len(self.model.part_bytes))
-        return (yield Together([self._get_parts(digests, k) for k in parts], width=4))
+    def _mean_of(self, weights: list[float]) -> _PartialMean:
+        """Returns the round's mean, and begins it anew if the weights are others."""
+        if self._mean is None or self._mean.weights != weights:
+            self._mean = _PartialMean(weights, self.model.new_mean(weights), {})
+        return self._mean
+
+    def _add(self, weights: list[float], part: int, bodies: list[bytes]) -> Steps[None]:
+        """Averages a part, unless that has been done with the same bytes."""
+        _, mean, added = self._mean_of(weights)
+        if added.get(part) != bodies:
+            yield Compute(lambda: mean.add(part, bodies))
+            added[part] = bodies
+
+    def _average(
+        self, weights: list[float], digests: dict[str, list[str]]
+    ) -> Steps[set[str]]:
+        """Completes the mean, or returns the sites with missing or unsound parts.
+
+        Each part is decoded while the next ones are on their way.
+        """
+        failed = set()
+
+        def add(part: int) -> Steps[None]:
+            bodies = yield from self._get_parts(digests, part)
+            pairs = zip(digests, bodies, strict=True)
+            failed.update(site for site, body in pairs if not body)
+            if not failed:
+                yield from self._add(weights, part, bodies)
+
+        yield Together([add(k) for k in range(len(self.model.part_bytes))], width=4)
+        return failed
 
     def _apply_changes(self, record: Record) -> Steps[bool]:
         """Takes the outer step, unless a change is missing or damaged."""
-        if (digests := (yield from self._digests_of_parts(record))) is None:
+        changes = [*record.changes.values()]
+        weights = [change.weight for change in changes]
+        digests = yield from self._digests_of_parts(record)
+        if digests is None or (yield from self._average(weights, digests)):
             return False
-        parts = yield from self._get_all_parts(digests)
-        if not all(map(all, parts)):
-            return False
-        self.model.apply([*record.changes.values()], parts, record.step)
+        self.model.apply(changes, self._mean_of(weights).mean, record.step)
         return True
 
     # Means of many changes
@@ -210,10 +265,12 @@ class Follower:
         merged = [x for x in (yield from self._collect_merged(record)) if x]
         if len(merged) < len(self.model.part_bytes):
             return False
-        headers, parts = zip(*map(files.unseal, merged), strict=True)
-        self.model.apply_merged([*record.changes.values()], parts, record.step)
-        for header in headers:
+        changes = [*record.changes.values()]
+        mean = self.model.new_mean([change.weight for change in changes])
+        for part, (header, body) in enumerate(map(files.unseal, merged)):
+            mean.add_merged(part, body)
             record.left_out.update(dict.fromkeys(header["without"], "partly damaged"))
+        self.model.apply(changes, mean, record.step)
         return True
 
     def _collect_merged(self, record: Record) -> Steps[list[bytes | None]]:
@@ -237,7 +294,9 @@ class Follower:
             return None
         bodies = yield from self._get_parts(digests, part)
         for site in digests:
-            self._downloaded.pop(files.part_key(self.position.round, site, part), None)
+            key = files.part_key(self.position.round, site, part)
+            self._downloaded.pop(key, None)
+            self._sound.discard((key, digests[site][part]))
         # A missing part has been deleted with its round, and must not count as 0.
         if None in bodies:
             return None

@@ -4,24 +4,31 @@ A round is decided by whoever first creates its record. Everyone reads that reco
 and obeys it, so clocks and late listings affect only who is in it.
 """
 
+import dataclasses
 import math
 import random
 import statistics
-from collections.abc import Iterable
-from typing import NamedTuple, Protocol
+import struct
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple, Protocol
 
 from decentral_jax.sites import _files as files
 from decentral_jax.sites import _snapshots
 from decentral_jax.sites._files import Change, Record
-from decentral_jax.sites._log import Follower, Model
-from decentral_jax.sites._requests import Create, List, Sleep, Steps, Together
+from decentral_jax.sites._log import FIRST_PAUSE, Follower, Model
+from decentral_jax.sites._requests import Compute, Create, List, Sleep, Steps, Together
 from decentral_jax.sites._transfers import Sections, decide, upload
 
 # A change is left out if it is this many times longer than the median one, both per
 # step, by which progress grows, and per root of the steps, by which noise grows.
 OUTLIER = 20.0
-# Seconds from which the pauses of a waiting site double, until they reach `poll`.
-FIRST_PAUSE = 0.02
+# Parts that are on their way at once. Each transfer is slow while the other direction
+# delays its ACKs, but too many of them overflow a router's queue.
+UPLOADS = 16
+DOWNLOADS = 16
+# Most seconds between two looks for work within a site, which cost no request.
+IDLE_PAUSE = 0.2
+WEIGHT = "<d"  # the content of the notice that a site is ready
 
 
 class Timing(NamedTuple):
@@ -38,6 +45,16 @@ class Compressor(Protocol):
     def __call__(self, part: int, /) -> tuple[bytes, float]:
         """Returns a part, and its squared norm before compression."""
         ...
+
+
+@dataclasses.dataclass
+class _Progress:
+    """What the parts of one exchange tell each other."""
+
+    changes: dict[str, bytes]  # the files of the changes, by site
+    wanted: list[tuple[str, int]]  # keys and lengths of new parts; the next is the last
+    likely: list[str]  # the sites of the record, if all are ready and nothing fails
+    is_waiting: bool = True  # whether it is still open which changes count
 
 
 class Member(Follower):
@@ -68,7 +85,7 @@ class Member(Follower):
 
     def others_are_ready(self) -> Steps[bool]:
         """Returns whether a quorum has ended its local steps of this round."""
-        names = yield List(files.of_round("changes", self.position.round))
+        names = yield from self._list("changes")
         return len(_sites(names, "ready")) >= self._timing.quorum
 
     def contribute(self, change: Change, compress: Compressor) -> Steps[Record]:
@@ -79,12 +96,11 @@ class Member(Follower):
         """
         content = yield from self._get_record()
         if content is None:
-            yield from self._notify("ready")
-            # Uploads and downloads share the time, since links have two directions.
-            changes: dict[str, bytes] = {}
-            parts = [self._deliver(change, compress, changes), self._await(changes)]
-            _, content = yield Together(parts)
-        record = yield from self._follow(content)
+            # With the weights, the others can average parts as soon as these arrive.
+            yield from self._notify("ready", struct.pack(WEIGHT, change.weight))
+            record = yield from self._take_part(change, compress)
+        else:
+            record = yield from self._follow(content)
         yield from self.catch_up()
         # Without this notice, a site that is a little late would always be late.
         if self.site not in self.position.sites:
@@ -103,8 +119,38 @@ class Member(Follower):
                 f"{files.of_round('sections', number)}, and start this site again."
             )
 
-    def _notify(self, notice: str) -> Steps[None]:
-        yield Create(files.site_key(self.position.round, self.site, notice), b"")
+    def _notify(self, notice: str, content: bytes = b"") -> Steps[None]:
+        yield Create(files.site_key(self.position.round, self.site, notice), content)
+
+    def _take_part(self, change: Change, compress: Compressor) -> Steps[Record]:
+        """Uploads, downloads, and decodes at the same time."""
+        number, progress = self.position.round, _Progress({}, [], [])
+
+        def exchange() -> Steps[Record]:
+            delivery = self._deliver(change, compress, progress.changes)
+            _, content = yield Together([delivery, self._await(progress)])
+            return (yield from self._follow(content))
+
+        def download_ahead() -> Steps[None]:
+            pauses = _pauses(IDLE_PAUSE)
+            while self.position.round == number:
+                if not progress.wanted:
+                    yield Sleep(next(pauses))
+                    continue
+                key, length = progress.wanted.pop()
+                if key not in self._under_way:
+                    yield from self._download(key, length)
+
+        def average_ahead() -> Steps[None]:
+            pauses = _pauses(IDLE_PAUSE)
+            while progress.is_waiting:
+                yield from self._average_ahead(progress)
+                yield Sleep(next(pauses))
+
+        count = min(DOWNLOADS, len(self.model.part_bytes))
+        parts = [exchange(), average_ahead(), *(download_ahead() for _ in range(count))]
+        record, *_ = yield Together(parts, width=len(parts))
+        return record
 
     def _deliver(
         self, change: Change, compress: Compressor, changes: dict[str, bytes]
@@ -114,12 +160,13 @@ class Member(Follower):
 
         def send(part: int) -> Steps[tuple[str, float]]:
             key = files.part_key(number, self.site, part)
-            body, squared_norm = compress(part)
+            body, squared_norm = yield Compute(lambda: compress(part))
             self._downloaded[key] = body
             yield from upload(key, body, self._poll)
             return files.digest_of(body), squared_norm
 
-        sent = yield Together([send(k) for k in range(len(self.model.part_bytes))])
+        parts = range(len(self.model.part_bytes))
+        sent = yield Together([send(k) for k in parts], UPLOADS)
         digests, norms = zip(*sent, strict=True)
         change = change._replace(previous=self.position.digest, squared_norm=sum(norms))
         content = files.seal(change._asdict(), files.join_digests(digests))
@@ -127,36 +174,57 @@ class Member(Follower):
         yield from upload(key, content, self._poll)
         changes[self.site] = self._downloaded[key] = content
 
-    def _await(self, changes: dict[str, bytes]) -> Steps[bytes]:
+    def _await(self, progress: _Progress) -> Steps[bytes]:
         """Returns the record of the round, and proposes one when it is time.
 
         That is when this site and a quorum have delivered, and either all expected
-        sites have, or the grace time has passed since. Sites propose in turns, which
-        spares the store. `changes` collects the files of the changes, by site.
+        sites have, or the grace time has passed since.
         """
         quorum, grace, poll = self._timing
-        number, deadline = self.position.round, math.inf
+        changes, senders = progress.changes, {self.site, *self.position.sites}
+        deadline, pauses = math.inf, _pauses(poll)
         now = yield Sleep(0.0)
-        pause = FIRST_PAUSE
-        while (content := (yield from self._get_record())) is None:
-            names = yield List(files.of_round("changes", number))
+        while True:
+            questions: list[Steps[Any]] = [self._get_record(), self._list("changes")]
+            if len(senders) <= files.MOST_UNMERGED and len(progress.wanted) < DOWNLOADS:
+                questions.append(self._look(senders, progress.wanted))
+            content, names, *_ = yield Together(questions)
+            if content is not None:
+                progress.is_waiting = False
+                return content
             unread = _sites(names, "change") - {self.site, *changes}
             yield Together([self._read_change(x, changes) for x in sorted(unread)])
             expected = {*self.position.sites, *_sites(names, "joins")}
-            missing = expected - changes.keys() - _sites(names, "leaves")
+            expected -= _sites(names, "leaves")
+            missing, ready = expected - changes.keys(), _sites(names, "ready")
+            senders = expected | ready
+            is_likely = senders == ready and len(ready) <= files.MOST_UNMERGED
+            progress.likely = sorted(ready) if is_likely else []
             if self.site in changes and len(changes) >= quorum:
-                turn = poll * sorted(changes).index(self.site)
-                deadline = min(deadline, now + turn + (grace if missing else 0.0))
+                deadline = min(deadline, now + (grace if missing else 0.0))
             if now >= deadline:
+                progress.is_waiting = False
                 record = yield from self._proposal(dict(changes), missing)
-                key = files.record_key(number)
-                return (yield from decide(key, files.encode_record(record), poll))
-            senders = expected | _sites(names, "ready")
-            is_few = len(senders) <= files.MOST_UNMERGED
-            was_busy = is_few and (yield from self._download_ahead(senders))
-            pause = min(2 * pause, poll)
-            now = yield Sleep(0.0 if was_busy else pause)
-        return content
+                turn = sorted(changes).index(self.site)
+                return (yield from self._decide(record, turn))
+            # While this site uploads, so do the others, and new parts appear quickly.
+            longest = poll if self.site in changes else poll / 3
+            now = yield Sleep(min(next(pauses), longest))
+
+    def _list(self, kind: str) -> Steps[list[str]]:
+        """Returns the names in a folder of the present round."""
+        return (yield List(files.of_round(kind, self.position.round)))
+
+    def _decide(self, proposal: Record, turn: int) -> Steps[bytes]:
+        """Returns the round's record. Sites propose in turns, to spare the store."""
+        now = yield Sleep(0.0)
+        own_turn, pauses = now + turn * self._poll, _pauses(self._poll / 5)
+        while now < own_turn:
+            if (content := (yield from self._get_record())) is not None:
+                return content
+            now = yield Sleep(next(pauses))
+        key = files.record_key(self.position.round)
+        return (yield from decide(key, files.encode_record(proposal), self._poll))
 
     def _read_change(self, site: str, changes: dict[str, bytes]) -> Steps[None]:
         key = files.site_key(self.position.round, site, "change")
@@ -164,20 +232,37 @@ class Member(Follower):
         if content is not None:
             changes[site] = content
 
-    def _download_ahead(self, sites: set[str]) -> Steps[bool]:
-        """Downloads the parts that have appeared; returns whether there were any."""
-        number = self.position.round
-        folder = files.of_round("parts", number)
-        listed = {f"{folder}/{name}" for name in (yield List(folder))}
-        reads = [
-            self._download(key, length)
-            for part, length in enumerate(self.model.part_bytes)
+    def _look(self, sites: set[str], wanted: list[tuple[str, int]]) -> Steps[None]:
+        """Sets `wanted` to the new parts of these sites."""
+        number, names = self.position.round, (yield from self._list("parts"))
+        listed = {f"{files.of_round('parts', number)}/{name}" for name in names}
+        new = listed - self._downloaded.keys()
+        wanted[:] = [
+            (key, length)
+            for part, length in reversed([*enumerate(self.model.part_bytes)])
             for site in sorted(sites)
-            if (key := files.part_key(number, site, part)) in listed
-            and key not in self._downloaded
+            if (key := files.part_key(number, site, part)) in new
         ]
-        # Many connections, since each one is slow while uploads delay its ACKs.
-        return any((yield Together(reads, width=24)))
+
+    def _average_ahead(self, progress: _Progress) -> Steps[None]:
+        """Averages the parts that are here, in case the record lists the likely sites.
+
+        Nothing is checked yet. What turns out to be wrong is averaged again.
+        """
+        number, size = self.position.round, struct.calcsize(WEIGHT)
+        sites = progress.likely
+        keys = [files.site_key(number, site, "ready") for site in sites]
+        notices = yield Together([self._download(key, size) for key in keys])
+        if not sites or any(len(notice or b"") != size for notice in notices):
+            return
+        weights = [struct.unpack(WEIGHT, notice)[0] for notice in notices]
+        if not all(0 <= weight < math.inf for weight in weights):
+            return
+        for part, length in enumerate(self.model.part_bytes):
+            keys = [files.part_key(number, site, part) for site in sites]
+            bodies = [self._downloaded.get(key, b"") for key in keys]
+            if progress.is_waiting and all(len(body) == length for body in bodies):
+                yield from self._add(weights, part, bodies)
 
     def _proposal(self, contents: dict[str, bytes], missing: set[str]) -> Steps[Record]:
         """Returns a record that lists the sound changes among these."""
@@ -202,18 +287,18 @@ class Member(Follower):
                 left_out[site] = "not finite"
         too_large = _outliers(changes.values(), 1) & _outliers(changes.values(), 0.5)
         left_out |= dict.fromkeys(sorted(too_large), "too large")
-        sound = [site for site in changes if site not in left_out]
-        # Of many changes, nobody reads all parts: whoever merges one checks it.
-        if len(sound) <= files.MOST_UNMERGED:
-            parts = yield from self._get_all_parts({x: digests[x] for x in sound})
-            for bodies in parts:
-                pairs = zip(sound, bodies, strict=True)
-                left_out |= {site: "damaged" for site, body in pairs if not body}
-        listed = {
-            files.digest_of(contents[site]): changes[site]
-            for site in sound
+        sound = {
+            files.digest_of(contents[site]): change
+            for site, change in changes.items()
             if site not in left_out
         }
+        # Of many changes, nobody reads all parts: whoever merges one checks it.
+        if len(sound) <= files.MOST_UNMERGED:
+            of_sound = {x.site: digests[x.site] for x in sound.values()}
+            weights = [change.weight for change in sound.values()]
+            damaged = yield from self._average(weights, of_sound)
+            left_out |= dict.fromkeys(sorted(damaged), "damaged")
+        listed = {key: x for key, x in sound.items() if x.site not in left_out}
         return Record(self.position.digest, step, listed, left_out, sorted(missing))
 
     def _collect_merged(self, record: Record) -> Steps[list[bytes | None]]:
@@ -250,6 +335,14 @@ class Member(Follower):
 
     def _publish(self, key: str, content: bytes, max_bytes: int) -> Steps[bytes]:
         return (yield from decide(key, content, self._poll, max_bytes))
+
+
+def _pauses(longest: float) -> Iterator[float]:
+    """Yields seconds that double, until they reach the longest pause."""
+    pause = FIRST_PAUSE
+    while True:
+        pause = min(2 * pause, longest)
+        yield pause
 
 
 def _sites(names: Iterable[str], kind: str) -> set[str]:

@@ -1,6 +1,6 @@
 """What the protocol asks of the world: it yields requests, and receives the answers."""
 
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 Result = TypeVar("Result")
@@ -47,6 +47,15 @@ class Sleep(NamedTuple):
     seconds: float
 
 
+class Compute(NamedTuple):
+    """Answered by the result of a long function, beside which other requests go on.
+
+    Such functions run one after the other.
+    """
+
+    function: Callable[[], Any]
+
+
 class Together(NamedTuple):
     """Runs parts of the protocol, `width` at a time. Answered by their results.
 
@@ -57,6 +66,6 @@ class Together(NamedTuple):
     width: int = 8
 
 
-Request = Get | Exists | Create | List | Delete | Sleep | Together
+Request = Get | Exists | Create | List | Delete | Sleep | Compute | Together
 # A part of the protocol, which returns a result.
 Steps = Generator[Request, Any, Result]

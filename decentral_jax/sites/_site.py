@@ -21,7 +21,7 @@ from decentral_jax.sites import _leaves
 from decentral_jax.sites._background import Background
 from decentral_jax.sites._files import MAX_HEADER_BYTES, Change, to_json
 from decentral_jax.sites._member import Timing
-from decentral_jax.sites._model import KEPT
+from decentral_jax.sites._own_change import KEPT
 from decentral_jax.sites._scratch import release_free_memory
 
 Outer = Literal["adaptive", "average"]

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from decentral_jax.sites._requests import (
+    Compute,
     Create,
     Delete,
     Exists,
@@ -94,6 +95,7 @@ class Driver:
     def __init__(self, store: Any):
         self._store = store
         self._loop = asyncio.new_event_loop()
+        self._loop.set_default_executor(concurrent.futures.ThreadPoolExecutor(1))
         self._thread = threading.Thread(target=self._serve, name="site", daemon=True)
         self._thread.start()
         self._warned_at = -math.inf
@@ -126,6 +128,8 @@ class Driver:
                 return end.value
             if isinstance(request, Together):
                 answer = await self._run_together(request, patience)
+            elif isinstance(request, Compute):
+                answer = await self._loop.run_in_executor(None, request.function)
             elif isinstance(request, Sleep):
                 await asyncio.sleep(request.seconds)
                 answer = time.monotonic()

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from decentral_jax.sites import _manifest, _member, _snapshots
 from decentral_jax.sites._files import Change
 from decentral_jax.sites._requests import (
+    Compute,
     Create,
     Delete,
     Exists,
@@ -28,6 +29,17 @@ NAN = b"NaN....."
 
 def _hash(*values):
     return hashlib.sha256(repr(values).encode()).digest()
+
+
+class HashMean:
+    def __init__(self, weights, state):
+        self.weights, self.state, self.parts = weights, state, {}
+
+    def add(self, part, bodies):
+        self.add_merged(part, b"".join(bodies))
+
+    def add_merged(self, part, body):
+        self.parts[part] = bytes(body)
 
 
 class HashModel:
@@ -52,11 +64,13 @@ class HashModel:
     def merge(self, changes, part, bodies):
         return _hash(changes, part, [*map(bytes, bodies)], self._rounding)
 
-    def apply(self, changes, parts, step):
-        self.apply_merged(changes, [b"".join(bodies) for bodies in parts], step)
+    def new_mean(self, weights):
+        return HashMean(weights, self.state)
 
-    def apply_merged(self, changes, parts, step):
-        self.state = _hash(self.state, step, changes, [*map(bytes, parts)])
+    def apply(self, changes, mean, step):
+        assert mean.weights == [change.weight for change in changes]
+        assert (mean.state, len(mean.parts)) == (self.state, len(self.part_bytes))
+        self.state = _hash(self.state, step, changes, sorted(mean.parts.items()))
 
 
 class Faults(NamedTuple):
@@ -236,6 +250,8 @@ class World:
                 ]
             case Delete(key):
                 self.files.pop(key, None)
+            case Compute(function):
+                return function()
             case Sleep():
                 return self.now
         return None

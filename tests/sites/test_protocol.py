@@ -3,13 +3,22 @@
 import json
 import math
 import random
+import struct
 
 import pytest
 
 from decentral_jax.sites import _files as files
-from decentral_jax.sites import _log, _manifest
+from decentral_jax.sites import _log, _manifest, _member
 from decentral_jax.sites._requests import Create, Get, Sleep
-from tests.sites.simulation import GRACE, NAN, PERIOD, Faults, HashModel, World
+from tests.sites.simulation import (
+    GRACE,
+    NAN,
+    PERIOD,
+    Faults,
+    HashMean,
+    HashModel,
+    World,
+)
 
 
 def records(world):
@@ -151,6 +160,7 @@ def test_a_change_that_is_replaced_after_its_round_is_not_applied(folder):
     world = started(steps=32).run()
     del world.files[files.snapshot_key(8)]
     keys = [k for k, x in world.files.items() if x and f"{folder}/0000000007" in k]
+    keys = [key for key in keys if not key.endswith(".ready")]
     world.files[keys[0]] = world.files[keys[1]]
     with pytest.raises(ValueError, match="a change of round 7 of the run is missing"):
         continued(world)
@@ -246,6 +256,33 @@ def test_a_snapshot_under_another_number_is_passed_over():
     world.requests.clear()
     continued(world)
     assert not any(x.key == files.record_key(3) for x in world.requests)
+
+
+def test_sites_average_each_part_once_and_before_the_changes_are_whole(monkeypatch):
+    world, calls = started(parts=8, steps=4), []
+    answer = world._answer
+
+    def add(mean, part, bodies):
+        calls.append(any(key.endswith(".change") for key in world.files))
+        mean.add_merged(part, b"".join(bodies))
+
+    def without_early_changes(request, site):
+        is_change = isinstance(request, Create) and request.key.endswith(".change")
+        return None if is_change and world.now < 10 else answer(request, site)
+
+    monkeypatch.setattr(HashMean, "add", add)
+    monkeypatch.setattr(world, "_answer", without_early_changes)
+    world.run()
+    assert calls == [False] * 8 * len(world.finals)
+
+
+@pytest.mark.parametrize("hint", [b"", b"short", struct.pack("<d", 7), b"\xff" * 8])
+def test_a_wrong_weight_in_a_notice_changes_no_model(hint, monkeypatch):
+    world = started(parts=8, steps=8)
+    world.add("s", step_seconds=2.0)
+    monkeypatch.setattr(_member.struct, "pack", lambda *_: hint)
+    world.run()
+    assert [len(beliefs) for beliefs in world.beliefs.values()] == [1, 1, 1]
 
 
 def test_sites_download_while_they_wait():
