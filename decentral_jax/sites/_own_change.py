@@ -20,8 +20,12 @@ class OwnChange:
         self._model = model
         # All by the numbers of the pieces.
         self._sent = Scratch()  # the parameters
-        self._residuals = Scratch()  # empty while they are 0
+        self._residuals = Scratch()
         self._next_residuals = Scratch()
+        # A disk that is too small shows now, and the first exchanges need not wait.
+        for piece in model.layout.pieces:
+            for file in self._sent, self._residuals, self._next_residuals:
+                file[piece.number] = bytes(FLOAT.itemsize * piece.size)
 
     def set_leaf(self, number: int, leaf: np.ndarray) -> None:
         """Notes a leaf of the parameters to send."""
@@ -35,9 +39,7 @@ class OwnChange:
         contents, squared_norm = [], 0.0
         for piece in self._model.layout.parts[part]:
             change = self._difference(piece)
-            residual = np.zeros_like(change)
-            if len(self._residuals):
-                residual = np.frombuffer(self._residuals[piece.number], FLOAT)
+            residual = np.frombuffer(self._residuals[piece.number], FLOAT)
             payload, residual, norm = _pieces.compress(change, residual)
             contents += [array.tobytes() for array in payload]
             self._next_residuals[piece.number] = residual.data

@@ -280,7 +280,10 @@ def test_sites_average_each_part_once_and_before_the_changes_are_whole(monkeypat
 def test_a_wrong_weight_in_a_notice_changes_no_model(hint, monkeypatch):
     world = started(parts=8, steps=8)
     world.add("s", step_seconds=2.0)
-    monkeypatch.setattr(_member.struct, "pack", lambda *_: hint)
+    notify = _member.Member._notify
+    monkeypatch.setattr(
+        _member.Member, "_notify", lambda member, kind, *_: notify(member, kind, hint)
+    )
     world.run()
     assert [len(beliefs) for beliefs in world.beliefs.values()] == [1, 1, 1]
 
