@@ -21,16 +21,11 @@ from typing import Self, TypeVar
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend import core
 
 from decentral_jax._core.checks import check_axis_name
+from decentral_jax._core.jax_private import bound_axis_names
 from decentral_jax._core.numbers import PyTree, equal_on_all_workers
 from decentral_jax._exchange import devices
-
-# Names of all bound axes, for a message. It names none if JAX drops this function.
-_bound_names: Callable[[], list[object]] = getattr(
-    core, "unsafe_get_axis_names_DO_NOT_USE", list
-)
 
 AxisName = str | tuple[str, ...]
 Tree = TypeVar("Tree")
@@ -214,12 +209,14 @@ class BoundAxis:
 def _remedy(names: tuple[str, ...]) -> str:
     """Returns what to do about axis names that are not bound, for the message."""
     # A folded axis has two names with suffixes.
-    found = (str(name).removesuffix(DEVICES) for name in _bound_names())
+    found = (str(name).removesuffix(DEVICES) for name in bound_axis_names())
     bound = tuple(dict.fromkeys(name.removesuffix(VIRTUAL) for name in found))
     if not bound:
         return (
             ": call this under jax.vmap(..., axis_name=...), jax.shard_map or "
-            "dj.Workers(...).spmd with that name, or pass the name that you use there."
+            "dj.Workers(...).spmd with that name, or pass the name that you use there. "
+            "In a trainer that owns its step, keep your optimizer, and join a run of "
+            "sites by dj.sites.trainers."
         )
     here = bound[0] if len(bound) == 1 else bound
     if len(bound) < len(names):

@@ -1,19 +1,18 @@
 """Joins the processes, and compares what they run."""
 
 import builtins
-import contextlib
-import functools
 import itertools
 import json
 import logging
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import jax
 
+from decentral_jax._core import jax_private
 from decentral_jax._core.checks import check_interval
 from decentral_jax._core.version import __version__
 from decentral_jax._core.wording import counted
@@ -97,9 +96,7 @@ def initialize(timeout: float | None = None, **options: Any) -> None:
 
 def _connect(options: dict[str, Any], seconds: float) -> None:
     """Connects to the others, which a watch and JAX do; `options` are complete."""
-    from jax._src import xla_bridge
-
-    if xla_bridge.backends_are_initialized():
+    if jax_private.has_started():
         raise RuntimeError(
             "initialize must be called before JAX starts, but JAX has already started: "
             "move dj.initialize() to the top of the program, before it creates arrays, "
@@ -128,7 +125,7 @@ def _connect(options: dict[str, Any], seconds: float) -> None:
     # Only the main thread may set handlers, and only those that Python knows.
     if handler is not None and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, handler)
-    with _gloo_on(host):
+    with jax_private.gloo_on(host):
         on_cpus = jax.default_backend() == "cpu"
     if on_cpus and processes > 1:
         # With JAX 0.12, a program from the cache hangs in its first collective if it
@@ -138,26 +135,6 @@ def _connect(options: dict[str, Any], seconds: float) -> None:
                 "ignoring the compilation cache: JAX cannot use it on CPU hosts"
             )
         jax.config.update("jax_enable_compilation_cache", False)
-
-
-@contextlib.contextmanager
-def _gloo_on(host: str | None) -> Iterator[None]:
-    """Makes JAX's collectives between CPUs listen on this address of the machine.
-
-    That of the machine's own name is often a loopback address.
-    """
-    from jax._src import lib
-
-    library: Any = getattr(lib, "_jax", None)
-    make = getattr(library, "make_gloo_tcp_collectives", None)
-    if host is None or make is None:
-        yield
-        return
-    library.make_gloo_tcp_collectives = functools.partial(make, hostname=host)
-    try:
-        yield
-    finally:
-        library.make_gloo_tcp_collectives = make
 
 
 def agree(what: str, value: object) -> None:
@@ -217,22 +194,17 @@ def tell_all(name: str, fn: Callable[..., Any], *args: Any) -> Any:
 _TOLD = ("OSError", "ValueError", "TypeError")
 
 
-def _store() -> Any:
-    """Returns a client of the coordinator's key-value store, private in JAX."""
-    from jax._src.distributed import global_state
-
-    return global_state.client
-
-
 def _set(name: str, text: str) -> None:
-    _store().key_value_set(f"decentral_jax/{name}", text)
+    jax_private.key_value_store().key_value_set(f"decentral_jax/{name}", text)
 
 
 def _get(name: str, seconds: float) -> str | None:
     """Returns what a process has set, or None if it does not do so in time."""
     try:
         key = f"decentral_jax/{name}"
-        return _store().blocking_key_value_get(key, round(1e3 * seconds))
+        return jax_private.key_value_store().blocking_key_value_get(
+            key, round(1e3 * seconds)
+        )
     except jax.errors.JaxRuntimeError as error:
         if "DEADLINE_EXCEEDED" not in str(error):
             raise
@@ -273,5 +245,5 @@ def _compare(what: str, value: object) -> str:
     # All processes have reached this call, so nobody needs the last call's entries. If
     # that was `on_first`, it has two numbers.
     for old in range(max(number - 2, 0), number if not verdict else 0):
-        _store().key_value_delete(f"decentral_jax/{old}/")
+        jax_private.key_value_store().key_value_delete(f"decentral_jax/{old}/")
     return verdict

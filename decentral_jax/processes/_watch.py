@@ -20,6 +20,7 @@ import threading
 import time
 from typing import Any
 
+from decentral_jax._core import jax_private
 from decentral_jax._core.bounded_json import check_size
 from decentral_jax._core.wording import counted, printable
 from decentral_jax.processes._calls import calls
@@ -370,16 +371,7 @@ class Watch:
 
 def _abandon() -> None:
     """Lets this process exit without JAX's shutdown, which waits for all processes."""
-    from jax._src import api, dispatch, xla_bridge
-    from jax._src.distributed import global_state
-
-    atexit.unregister(api.clean_up)
-    atexit.unregister(dispatch.wait_for_tokens)
-    # Keep these objects alive forever, because their destructors would wait, too.
-    state: Any = global_state
-    parts = state.client, state.service, state.preemption_sync_manager
-    for kept in (*parts, *getattr(xla_bridge, "_backends", {}).values()):
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(kept))
+    jax_private.skip_shutdown()
     # Exit after GRACE seconds even if Python's own finalization hangs.
     nowhere = os.open(os.devnull, os.O_WRONLY)
     faulthandler.dump_traceback_later(GRACE, exit=True, file=nowhere)

@@ -1,0 +1,50 @@
+"""Names of JAX that are not public stand in one file, and may all disappear."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import jax
+import pytest
+
+import decentral_jax
+from decentral_jax._core import jax_private
+
+
+def test_only_one_file_has_private_names():
+    files = Path(decentral_jax.__file__).parent.rglob("*.py")
+    private = re.compile(r"jax\._src|jaxlib\.|\b_src\.|DO_NOT_USE")
+    assert [x.name for x in files if private.search(x.read_text())] == [
+        "jax_private.py"
+    ]
+
+
+def test_each_has_a_fallback(monkeypatch):
+    assert jax_private.has_started() == bool(jax.devices())
+    monkeypatch.setattr(jax_private, "_find", lambda *_: None)
+    assert not jax_private.has_started()
+    assert not jax_private.is_in_cluster_beside_kubernetes()
+    assert jax_private.bound_axis_names() == []
+    with jax_private.gloo_on("127.0.0.1"):
+        jax_private.skip_shutdown()
+    for needed in jax_private.key_value_store, jax_private.detect_cluster:
+        with pytest.raises(RuntimeError, match="or an earlier JAX"):
+            needed()
+
+
+@pytest.mark.slow
+def test_workers_run_in_a_jax_without_them():
+    program = """
+import jax.extend.core as core
+del core.unsafe_am_i_under_a_jit_DO_NOT_USE, core.unsafe_get_axis_names_DO_NOT_USE
+import decentral_jax as dj, jax
+from decentral_jax._core.jax_private import inside_jit
+assert not inside_jit() and jax.jit(inside_jit)()
+step = dj.Workers(2).spmd(dj.average)
+print(step(jax.numpy.arange(2.0)), jax.jit(step)(jax.numpy.arange(2.0)))
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True
+    )
+    assert done.stdout == "[0.5 0.5] [0.5 0.5]\n", done.stderr
