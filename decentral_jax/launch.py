@@ -23,6 +23,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 
 from decentral_jax._core.version import __version__
+from decentral_jax.processes import _gpus
 from decentral_jax.processes._environment import (
     FINISHED,
     environment_alone,
@@ -118,11 +119,14 @@ def run(
     `KeyboardInterrupt` in each process, as if it ran alone. The other signals reach it
     as SIGTERM. A second signal kills all processes immediately.
 
-    Each process has `devices` CPU devices or GPUs. With `sites`, processes do not know
-    of each other. If a signal ends one of `peers` or `sites`, it is started again, up
-    to `TRIES` times in a row if it runs for less than `SOON` seconds. If it then fails,
-    the others continue without it. Processes have `grace` seconds to end on their own,
-    for example to save.
+    Each process has `devices` CPU devices or GPUs. Peers and sites share GPUs if there
+    are too few; processes in lock-step then run on CPUs. With `sites`, processes do not
+    know of each other.
+
+    If a signal ends one of `peers` or `sites`, it is started again, up to `TRIES` times
+    in a row if it runs for less than `SOON` seconds. If it then fails, the others
+    continue without it. Processes have `grace` seconds to end on their own, for example
+    to save.
 
     Returns:
       0 if all processes exit with 0; otherwise, the exit code of the first one that
@@ -131,6 +135,13 @@ def run(
     """
     if peers and sites:
         raise ValueError("peers and sites exclude each other: pass only one of them.")
+    needed = devices if peers or sites else processes * devices
+    if _gpus.lack(needed):
+        _say(
+            f"all processes run on CPUs, because they need {needed} GPUs, and there "
+            f"are only {len(_gpus.visible())}: for GPUs, start fewer processes, or "
+            "give each fewer devices"
+        )
     addresses = _free_addresses(processes if peers else 1)  # or the coordinator's
     members: list[subprocess.Popen] = []
     pipe, relay = subprocess.PIPE, Relay()
@@ -140,7 +151,7 @@ def run(
 
         def start(rank):
             if sites:
-                env = environment_alone(rank, devices)
+                env = environment_alone(rank, processes, devices)
             else:
                 env = environment_of(addresses, processes, rank, devices, peers)
             if rank < len(members):

@@ -59,7 +59,8 @@ class ArcTopK:
         # The scale of V does not affect the order. With this one, the sketch has the
         # magnitude of the leaf, and stays in the range of float16 with it.
         v = jax.random.normal(key, (columns, self.rank), jnp.float32)
-        return _matrix(x) @ (v / columns**0.5).astype(x.dtype)
+        v = (v / columns**0.5).astype(x.dtype)
+        return jnp.matmul(_matrix(x), v, precision="highest")
 
     def largest(self, sketch: jax.Array) -> jax.Array:
         """Returns the increasing numbers of the rows with the largest norms."""

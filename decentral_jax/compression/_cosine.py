@@ -15,6 +15,7 @@ from jax import lax
 
 from decentral_jax._core.checks import check_choice, check_int
 from decentral_jax._core.numbers import PyTree, saturated, wide
+from decentral_jax._exchange.devices import on_tpu
 from decentral_jax.compression._base import (
     Codec,
     Exchange,
@@ -148,8 +149,8 @@ class _Tiles:
         dtype, x = x.dtype, wide(x)
         bases = (jnp.asarray(_basis(n), x.dtype) for n in (self.height, self.width))
         # On TPU, errors of 1e-5 are far below those of the selection, and the highest
-        # precision takes twice as long to compile.
-        y = jnp.einsum(axes, x, *bases, precision=lax.Precision.HIGH)
+        # precision takes twice as long to compile. On GPUs, "high" has only ten bits.
+        y = jnp.einsum(axes, x, *bases, precision="high" if on_tpu() else "highest")
         return saturated(y, dtype)
 
 

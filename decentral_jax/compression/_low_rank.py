@@ -75,15 +75,20 @@ class LowRank:
 
     def left(self, x: jax.Array, right: jax.Array) -> jax.Array:
         r"""Returns :math:`M Q` for a leaf; the exchange averages it."""
-        return _matrix(x, right) @ right
+        return _times(_matrix(x, right), right)
 
     def right(self, x: jax.Array, left: jax.Array) -> jax.Array:
         r"""Returns :math:`M^T \hat P` for a leaf; the exchange averages it."""
-        return _matrix(x, left).mT @ left
+        return _times(_matrix(x, left).mT, left)
 
     def product(self, left: jax.Array, right: jax.Array, like: jax.Array) -> jax.Array:
         r"""Returns :math:`\hat P Q^T` in the shape of the leaf."""
-        return (left @ right.mT).reshape(like.shape)
+        return _times(left, right.mT).reshape(like.shape)
+
+
+def _times(a: jax.Array, b: jax.Array) -> jax.Array:
+    """Multiplies with all digits: error feedback needs products that add up."""
+    return jnp.matmul(a, b, precision="highest")
 
 
 def _matrix(x: jax.Array, factor: jax.Array) -> jax.Array:

@@ -21,6 +21,7 @@ from decentral_jax.engine._worker import (
     Worker,
     callers_settings,
 )
+from decentral_jax.processes._gpus import memory_share
 
 LOOPBACK = "127.0.0.1"
 
@@ -114,7 +115,7 @@ class Actors:
         try:
             # Ray would restart an actor at its first batch.
             actor = ray.remote(Actor).options(
-                **{**options, "max_restarts": 0, "max_task_retries": 0}
+                **{**_sharing_gpus(options), "max_restarts": 0, "max_task_retries": 0}
             )
         except BaseException:
             self.stop(0)
@@ -168,6 +169,18 @@ class Actors:
             self._ray.kill(actor)
         if self._started_ray:
             self._ray.shutdown()
+
+
+def _sharing_gpus(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns options with which actors do not reserve a GPU that is not theirs."""
+    share = options.get("num_gpus") or 0
+    if share >= 1:
+        return options
+    # Without a share, an actor sees all GPUs, and may use what it needs of the first.
+    variables = memory_share(share or 1.0)
+    given = dict(options.get("runtime_env") or {})
+    given["env_vars"] = variables | given.get("env_vars", {})
+    return {**options, "runtime_env": given}
 
 
 def _start_ray(ray: Any) -> None:

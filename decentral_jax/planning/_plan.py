@@ -275,7 +275,8 @@ def _advised(
     def predicted(family: Family, period: int) -> PlannedStep:
         call = family.call.format(period=period)
         tx = construct(call, 0.1 if optimizer is None else optimizer)
-        overlap = compute * (family.overlaps and jax.default_backend() != "cpu")
+        # On GPUs, the scheduler that overlaps collectives is off by default.
+        overlap = compute * (family.overlaps and jax.default_backend() == "tpu")
         found = step(family.name, tx, compressed * family.compressions, overlap)
         state = jax.tree.leaves(jax.eval_shape(tx.init, params))
         size = sum(x.size * x.dtype.itemsize for x in state)

@@ -13,6 +13,12 @@ import socket
 from collections.abc import Sequence
 from typing import Any
 
+from decentral_jax._core.jax_private import (
+    detect_cluster,
+    is_in_cluster_beside_kubernetes,
+)
+from decentral_jax.processes import _gpus
+
 logger = logging.getLogger(__name__)
 
 # Environment variables that `decentral_jax.launch` sets for each process, in addition
@@ -133,24 +139,20 @@ def found_options(options: dict[str, Any]) -> dict[str, Any]:
 def _detected(found: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
     """Completes `found` by what JAX detects of the cluster."""
     # JAX does so in its own `initialize`, but the watch needs the result earlier.
-    from jax._src.clusters import ClusterEnv, K8sCluster
-
     method = options.get("cluster_detection_method")
     # A pod without an index is not one of several, and may not ask Kubernetes.
     in_pod = "KUBERNETES_SERVICE_HOST" in os.environ
-    if method is None and in_pod and "JOB_COMPLETION_INDEX" not in os.environ:
-        kinds = {k for k in ClusterEnv._cluster_types if not k.opt_in_only_method}
-        if not any(kind.is_env_present() for kind in kinds - {K8sCluster}):
-            logger.warning(
-                "this pod trains alone, because its job gives it no number: for "
-                'several pods, set completionMode: "Indexed"'
-            )
-            method = "deactivate"
+    has_no_index = in_pod and "JOB_COMPLETION_INDEX" not in os.environ
+    if method is None and has_no_index and not is_in_cluster_beside_kubernetes():
+        logger.warning(
+            "this pod trains alone, because its job gives it no number: for several "
+            'pods, set completionMode: "Indexed"'
+        )
+        method = "deactivate"
     if method == "deactivate":
         return found
     wait: Any = options.get("initialization_timeout", round(patience()))
-    detect: Any = ClusterEnv.auto_detect_unset_distributed_params
-    return dict(zip(found, detect(*found.values(), method, wait), strict=True))
+    return dict(zip(found, detect_cluster(*found.values(), method, wait), strict=True))
 
 
 def _own_gpus(suggested: list[Any] | None) -> list[Any] | None:
@@ -173,7 +175,7 @@ def _own_gpus(suggested: list[Any] | None) -> list[Any] | None:
         return next((int(m[0]) for v in values if (m := re.search(pattern, v))), 0)
 
     # Open MPI and SLURM tell the number of processes on this machine, such as "8(x4)",
-    # and SLURM the GPUs that only this process sees, such as "a100:2".
+    # and SLURM the GPUs of each process, such as "a100:2".
     tasks = "OMPI_COMM_WORLD_LOCAL_SIZE", "SLURM_STEP_TASKS_PER_NODE"
     processes = number(r"^\d+", *tasks)
     own = number(r"\d+$", "SLURM_GPUS_PER_TASK")
@@ -181,6 +183,8 @@ def _own_gpus(suggested: list[Any] | None) -> list[Any] | None:
     visible = len(names.split(",")) if names else 0
     if processes == 1 or (visible and (visible == own or visible < processes)):
         return None
+    if own > 1 and suggested is not None:
+        return [own * task + k for task in suggested for k in range(own)]
     return suggested
 
 
@@ -220,31 +224,29 @@ def environment_of(
     """
     if peers:
         job = {PEER: str(rank), PEERS: ",".join(addresses), FINISHED: ""}
-        return environment_alone(rank, devices) | job
-    return _with_cpu_devices(devices) | {
+        return environment_alone(rank, processes, devices) | job
+    gpus = range(rank * devices, (rank + 1) * devices)
+    return _with_cpu_devices(devices, needed_gpus=processes * devices) | {
         COORDINATOR: addresses[0],
         # By default, JAX would listen on all addresses of the machine.
         BIND: addresses[0],
-        "JAX_LOCAL_DEVICE_IDS": _gpus(rank, devices),
+        "JAX_LOCAL_DEVICE_IDS": ",".join(map(str, gpus)),
         NUM_PROCESSES: str(processes),
         PROCESS_ID: str(rank),
     }
 
 
-def environment_alone(rank: int, devices: int) -> dict[str, str]:
+def environment_alone(rank: int, jobs: int, devices: int) -> dict[str, str]:
     """Returns the environment variables of a process that is a JAX job of its own."""
-    kinds = ("CUDA", "ROCM", "ONEAPI")
-    gpus = {f"JAX_{kind}_VISIBLE_DEVICES": _gpus(rank, devices) for kind in kinds}
-    return _with_cpu_devices(devices) | gpus
+    variables = _with_cpu_devices(devices, needed_gpus=devices)
+    return variables | _gpus.of_job(rank, jobs, devices)
 
 
-def _gpus(rank: int, devices: int) -> str:
-    return ",".join(map(str, range(rank * devices, (rank + 1) * devices)))
-
-
-def _with_cpu_devices(devices: int) -> dict[str, str]:
+def _with_cpu_devices(devices: int, needed_gpus: int) -> dict[str, str]:
     # Remove this flag, because it also sets a number of CPU devices.
     flags = os.environ.get("XLA_FLAGS", "").split()
     flags = [f for f in flags if "xla_force_host_platform_device_count" not in f]
     changes = {"XLA_FLAGS": " ".join(flags), "JAX_NUM_CPU_DEVICES": str(devices)}
+    if _gpus.lack(needed_gpus):
+        changes["JAX_PLATFORMS"] = "cpu"
     return {**os.environ, **changes}

@@ -263,7 +263,8 @@ def balance_apart(
 
     # Signs that are not known yet are 0, so the product with row k sums over j < k.
     def body(k, signs):
-        return signs.at[k].set(_sign(start[k] + signs @ gram[k], counts[k]))
+        product = jnp.dot(signs, gram[k], precision="highest")
+        return signs.at[k].set(_sign(start[k] + product, counts[k]))
 
     signs = lax.fori_loop(0, n * count, body, jnp.zeros_like(start))
     signs = signs.reshape(count, n)

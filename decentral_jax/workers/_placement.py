@@ -42,10 +42,10 @@ class Network:
     def of(cls, devices: Sequence[Any]) -> "Network | None":
         """Returns the network of devices, or None if they do not report their position.
 
-        Only TPU devices, and their descriptions from `jax.experimental.topologies`,
-        have coordinates.
+        Only the coordinates of TPUs, and of their descriptions from
+        `jax.experimental.topologies`, are places in a grid. Those of GPUs are not.
         """
-        if any(getattr(device, "coords", None) is None for device in devices):
+        if any(x.platform != "tpu" or not hasattr(x, "coords") for x in devices):
             return None
         slices = np.array([getattr(d, "slice_index", None) or 0 for d in devices])
         places = np.array([device.coords for device in devices])

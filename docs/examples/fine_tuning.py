@@ -20,7 +20,8 @@ import numpy as np
 import optax
 from flax import nnx
 from huggingface_hub import snapshot_download
-from safetensors.flax import load_file, save_file
+from safetensors.flax import load_file
+from safetensors.numpy import save_file
 from tokenizers import Tokenizer
 
 import decentral_jax as dj
@@ -109,7 +110,11 @@ def save_model(model: GPT2, source: Path, folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     for file in (*source.glob("*.json"), *source.glob("*.txt")):
         (folder / file.name).write_bytes(file.read_bytes())
-    weights = {f"transformer.{k}": x[...] for k, x in parameters(model).items()}
+    # safetensors ignores the order in memory, which need not be C's on an accelerator.
+    weights = {
+        f"transformer.{name}": np.ascontiguousarray(x[...])
+        for name, x in parameters(model).items()
+    }
     save_file(weights, folder / "model.safetensors", metadata={"format": "pt"})
 
 

@@ -30,7 +30,7 @@ def test_the_recipe_trains_one_model(tmp_path, monkeypatch):
 
 DIES_ONCE = """
 import os, pathlib, signal, sys
-marker = pathlib.Path(sys.argv[1]) / os.environ["JAX_CUDA_VISIBLE_DEVICES"]
+marker = pathlib.Path(sys.argv[1]) / os.environ["CUDA_VISIBLE_DEVICES"]
 if not marker.exists():
     marker.touch()
     os.kill(os.getpid(), signal.SIGKILL)
@@ -39,7 +39,9 @@ print("result", len(names))
 """
 
 
-def test_the_launcher_starts_sites_again_and_tells_them_nothing(tmp_path):
+def test_the_launcher_starts_sites_again_and_tells_them_nothing(tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5")
+    monkeypatch.delenv("JAX_PLATFORMS")
     script = tmp_path / "site.py"
     script.write_text(DIES_ONCE)
     words = [*LAUNCH, "--sites", "2", script, tmp_path]

@@ -23,6 +23,7 @@ class Chip:
     process_index: int
     slice_index: int | None = None
     device_kind: str = "TPU v5 lite"
+    platform: str = "tpu"
 
 
 def chips(*size, slices=1, one_process=False, per_chip=1, **options):

@@ -469,6 +469,10 @@ PLACES = {
         SLURM | {"CUDA_VISIBLE_DEVICES": "0,1,2,3", "SLURM_GPUS_PER_TASK": "a100:4"},
         None,
     ),
+    "all see the same eight GPUs, and each has two": (
+        SLURM | {"CUDA_VISIBLE_DEVICES": "0,1,2,3,4,5,6,7", "SLURM_GPUS_PER_TASK": "2"},
+        [2, 3],
+    ),
     "one process per machine": (SLURM | {"SLURM_STEP_TASKS_PER_NODE": "1(x8)"}, None),
     "chosen": (SLURM | {"JAX_LOCAL_DEVICE_IDS": "2,3"}, [2, 3]),
     "Open MPI": (OPEN_MPI, [1]),
