@@ -18,7 +18,7 @@ logger = logging.getLogger("decentral_jax.checkpoints")
 DIGESTS, NOTES, STATE = "digests.json", "notes.json", "state"
 # Version of the format of notes.json. Format 1 has a copy of each array per worker.
 FORMAT = 2
-DELETED = ".deleted"  # end of the names of folders that are being deleted
+DELETED = ".deleted"  # a file in a checkpoint that is being deleted
 EARLY_NOTES = "notes/metadata"  # of early checkpoints of version 0.1
 # The notes hold the user's data, such as the history of tens of millions of gradients.
 MAX_NOTES_BYTES = GIB
@@ -133,15 +133,20 @@ def _early_notes(folder: Path, notes: dict[str, Any]) -> dict[str, Any]:
 def delete(folder: Path) -> None:
     """Deletes a checkpoint, or logs a warning if that fails.
 
-    Renames it first, so that it is never half a checkpoint, and so that the next
-    deletion finds what an interrupted one left.
+    Marks it first, so that it is never half a checkpoint, and so that the next deletion
+    finds what an interrupted one left. Mounted buckets cannot rename a folder for that.
     """
     try:
-        for left in folder.parent.glob(f"*{DELETED}"):
-            # Only checkpoints get such names here. Others belong to the user.
-            if rank(Path(left.name.removesuffix(DELETED)))[0] >= 0:
-                shutil.rmtree(left)
-        shutil.rmtree(folder.rename(folder.with_name(folder.name + DELETED)))
+        (folder / DELETED).touch()
+        for path in list(folder.parent.iterdir()):
+            # Earlier releases renamed the folder. Other names belong to the user.
+            if rank(Path(path.name.removesuffix(DELETED)))[0] < 0:
+                continue
+            if path.name.endswith(DELETED) or (path / DELETED).is_file():
+                (path / DIGESTS).unlink(missing_ok=True)
+                for part in [x for x in path.iterdir() if x.is_dir()]:
+                    shutil.rmtree(part)
+                shutil.rmtree(path)
     except OSError as error:
         logger.warning("superseded checkpoint %s was not deleted: %s", folder, error)
 

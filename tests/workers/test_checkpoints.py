@@ -1539,6 +1539,20 @@ def test_an_interrupted_deletion_is_finished_by_the_next(tmp_path, monkeypatch):
     assert steps(tmp_path) == ["2", "4", "mine.deleted"]
 
 
+def test_no_folder_is_renamed(tmp_path, monkeypatch):
+    """Mounted buckets refuse that."""
+
+    def only_files(source, target, rename=os.rename, **options):
+        assert not os.path.isdir(source)
+        return rename(source, target, **options)
+
+    monkeypatch.setattr(os, "rename", only_files)
+    monkeypatch.setattr(os, "replace", only_files)
+    workers = dj.Workers(2)
+    save(tmp_path, workers, [1, 2], keep=1)
+    assert (steps(tmp_path), restored(tmp_path, workers)) == (["2"], 2)
+
+
 def test_bytes_as_data(tmp_path):
     """Some data loaders describe their position in bytes."""
     data = {"position": b"\x00\xff", "more": [b"", {"a": 1}]}
