@@ -153,8 +153,9 @@ def communication_cost(
         )
     if axis_sizes is not None:
         check_axis_sizes(axis_sizes)
+    kind = jax.sharding.AxisType.Auto
     if one_worker := getattr(fn, "one_worker", None):
-        own, shared, call, axis_sizes, inner = one_worker(*args, **kwargs)
+        own, shared, call, axis_sizes, inner, kind = one_worker(*args, **kwargs)
         assert axis_sizes
         dims = len(axis_sizes)
         # All workers are in the same phase, so the integers of the first one are used.
@@ -163,7 +164,7 @@ def communication_cost(
         check_arrays("arguments", (args, kwargs))
         args, call = (args, kwargs), lambda args, kwargs: fn(*args, **kwargs)
     if axis_sizes:
-        call = on_abstract_devices(call, axis_sizes, inner)
+        call = on_abstract_devices(call, axis_sizes, inner, kind)
     program = trace(call, *args)
     _, events = Messages()(program, [*map(_known, jax.tree.leaves(args))])
     return cost_of(events)

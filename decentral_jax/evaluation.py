@@ -15,6 +15,7 @@ from decentral_jax._core.numbers import Covered, PyTree, wide
 from decentral_jax._core.states import told
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.equal_leaves import mean_of_different
+from decentral_jax._exchange.explicit import keeps_splits
 from decentral_jax.mixing import average
 
 __all__ = ["consensus_distance", "eval_params"]
@@ -66,6 +67,7 @@ def eval_params(
     return jax.tree.structure(given).unflatten(jax.tree.leaves(mean))
 
 
+@keeps_splits
 def averaged(
     tree: PyTree,
     axis_name: AxisName,
@@ -201,6 +203,7 @@ def _received(tree: PyTree, params: PyTree) -> tuple[PyTree, list[bool]] | None:
     return structure.unflatten(given), masked
 
 
+@keeps_splits
 def consensus_distance(
     params: optax.Params, axis_name: AxisName = "workers"
 ) -> jax.Array:

@@ -8,6 +8,7 @@ import optax
 
 from decentral_jax._core.checks import check_int
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax._exchange.inner import on_all_parts
 
 __all__ = ["ZeroNonfiniteState", "sample_active", "zero_nonfinite_updates"]
@@ -90,4 +91,4 @@ def zero_nonfinite_updates() -> optax.GradientTransformationExtraArgs:
         refused = jnp.where(good, state.refused, optax.safe_increment(state.refused))
         return updates, ZeroNonfiniteState(refused)
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    return for_any_axes(init_fn, update_fn)

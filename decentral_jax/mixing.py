@@ -13,6 +13,7 @@ from decentral_jax._core.checks import (
 )
 from decentral_jax._core.numbers import cast_like, sent_dtypes, wide
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._exchange.explicit import keeps_splits
 from decentral_jax._exchange.gossip import (
     accelerated_rounds,
     bind,
@@ -47,6 +48,7 @@ def worker_index(axis_name: AxisName = "workers") -> jax.Array:
     return WorkerAxis.bind(axis_name).index
 
 
+@keeps_splits
 def mix(
     tree: Tree,
     topology: AnyTopology,
@@ -130,6 +132,7 @@ def mix(
     return cast_like(jax.tree.map(jnp.add, own, change), tree)
 
 
+@keeps_splits
 def average(
     tree: Tree,
     axis_name: AxisName = "workers",
@@ -183,6 +186,7 @@ def _as_inexact(x: jax.typing.ArrayLike) -> jax.typing.ArrayLike:
     return x
 
 
+@keeps_splits
 def accelerated_mix(
     tree: Tree,
     topology: Topology,
@@ -230,6 +234,7 @@ def accelerated_mix(
     return cast_like(mixed, tree)
 
 
+@keeps_splits
 def average_by_factors(
     tree: Tree, topology: Topology, axis_name: AxisName = "workers"
 ) -> Tree:

@@ -20,6 +20,7 @@ from decentral_jax._core.checks import (
 from decentral_jax._programs.interpreter import Numbers, Rule, Sources
 from decentral_jax._programs.jaxprs import (
     UNCHANGED,
+    canonical,
     is_discrete,
     on_abstract_devices,
     trace,
@@ -225,6 +226,7 @@ class _Steps:
 
         init = on_abstract_devices(tx.init, axis_sizes, inner)
         update = on_abstract_devices(update, axis_sizes, inner)
+        params = jax.tree.map(canonical, params)
         first, state = trace(init, params), jax.eval_shape(init, params)
         self._program = program = trace(update, state, params, extra_args)
         # The numbers in the state that decide about messages, in this step or later.

@@ -40,7 +40,9 @@ def is_narrow(tree: PyTree) -> bool:
 def wide_zeros(x: jax.typing.ArrayLike) -> jax.Array:
     """Returns zeros of an array's shape, in its accumulation dtype."""
     x = jnp.asarray(x)
-    return jnp.zeros(x.shape, widened(x.dtype))
+    sharding = jax.typeof(x).sharding
+    split = sharding if any(sharding.spec) else None  # along Explicit axes
+    return jnp.zeros(x.shape, widened(x.dtype), out_sharding=split)
 
 
 def wide_copy(x: jax.typing.ArrayLike) -> jax.Array:
@@ -156,12 +158,6 @@ class Covered(NamedTuple):
     A state without arrays like the parameters shows with it which leaves the optimizer
     updates, if `optax.partition` or `optax.masked` passes only some of them.
     """
-
-
-def covered(params: PyTree) -> PyTree:
-    """Returns a tree of `Covered` with the structure of the parameters."""
-    # A leaf tells `optax.tree_map_params` that this field holds no parameters.
-    return 0 if is_placeholder(params) else jax.tree.map(lambda _: Covered(), params)
 
 
 def is_placeholder(params: PyTree) -> bool:

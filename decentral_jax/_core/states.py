@@ -5,6 +5,11 @@ A state class, also one of a user, defines the attributes that it needs.
 
 from typing import Any
 
+import jax
+
+from decentral_jax._core.nnx import values
+from decentral_jax._core.numbers import Covered, PyTree, is_placeholder
+
 DEFAULTS: dict[str, Any] = {
     # Function from the parameters to the model to evaluate, if that is another one.
     "evaluation_params": None,
@@ -24,3 +29,12 @@ def told(state: Any, name: str) -> Any:
     """Returns an attribute of a state, or its default."""
     # Ask the type: an object such as `nnx.Rngs` has all attributes.
     return getattr(state, name) if hasattr(type(state), name) else DEFAULTS[name]
+
+
+def covered(params: PyTree) -> PyTree:
+    """Returns a tree of `Covered` with the structure of the parameters."""
+    # A leaf tells `optax.tree_map_params` that this field holds no parameters.
+    if is_placeholder(params):
+        return 0
+    # Trainers expect an array in each variable of nnx, so none of those may remain.
+    return jax.tree.map(lambda _: Covered(), values(params))

@@ -51,11 +51,16 @@ AXIS_PARAMS = ("axes", "axis_name", "axis_names", "named_axes")
 def trace(fn: Callable, *args: Any) -> Any:
     """Returns the closed jaxpr of a function."""
     # Convert to dtypes that JAX has. Tracing warns of int64 arrays; a call does not.
-    return jax.make_jaxpr(fn)(*jax.tree.map(_canonical, args))
+    return jax.make_jaxpr(fn)(*jax.tree.map(canonical, args))
 
 
-def _canonical(x: Any) -> Any:
-    """Converts a leaf to the dtype that JAX gives it, without a warning."""
+def canonical(x: Any) -> Any:
+    """Converts a leaf to the dtype that JAX gives it, without a warning.
+
+    An array on a mesh becomes its shape and dtype, which fit any mesh.
+    """
+    if isinstance(x, jax.Array) and not jax.typeof(x).sharding.mesh.empty:
+        return jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=jax.typeof(x).weak_type)
     kinds = np.ndarray, np.generic, jax.ShapeDtypeStruct
     if not isinstance(x, kinds) or jnp.issubdtype(x.dtype, jax.dtypes.extended):
         return x
@@ -68,17 +73,21 @@ def _canonical(x: Any) -> Any:
 
 
 def on_abstract_devices(
-    fn: Callable, axis_sizes: Mapping[str, int], inner: Mapping[str, int] | None = None
+    fn: Callable,
+    axis_sizes: Mapping[str, int],
+    inner: Mapping[str, int] | None = None,
+    kind: AxisType = AxisType.Auto,
 ) -> Callable:
     """Maps `fn` over an abstract mesh with one device per worker.
 
-    With sizes of inner axes, each worker has that many devices.
+    With sizes of inner axes, each worker has that many devices. `kind` is the type of
+    all axes.
     """
     sizes = {**axis_sizes, **(inner or {})}
     mesh = AbstractMesh(
-        tuple(sizes.values()), tuple(sizes), axis_types=(AxisType.Auto,) * len(sizes)
+        tuple(sizes.values()), tuple(sizes), axis_types=(kind,) * len(sizes)
     )
-    return jax.shard_map(
+    mapped = jax.shard_map(
         fn,
         mesh=mesh,
         in_specs=PartitionSpec(),
@@ -86,6 +95,13 @@ def on_abstract_devices(
         check_vma=False,
         axis_names=set(axis_sizes),
     )
+
+    def call(*args: Any) -> Any:
+        # The caller may have set another mesh.
+        with jax.sharding.use_abstract_mesh(AbstractMesh((), ())):
+            return mapped(*args)
+
+    return call
 
 
 def opened(program: Any) -> tuple[Jaxpr, Sequence[Any]]:

@@ -39,6 +39,7 @@ from decentral_jax.checkpoints._state import (
 from decentral_jax.processes._agreement import agrees, on_first, tell_all
 from decentral_jax.processes._environment import patience
 from decentral_jax.workers import Workers
+from decentral_jax.workers._workers import with_auto_mesh
 
 logger = logging.getLogger(__package__)
 
@@ -147,7 +148,9 @@ class Checkpoints:
         import orbax.checkpoint as ocp
 
         # Orbax's CheckpointManager would also count, and delete, unrelated folders.
-        return ocp.StandardCheckpointer()
+        # By default, it would rename a folder, which mounted buckets refuse.
+        in_place = ocp.path.atomicity.CommitFileTemporaryPath
+        return ocp.StandardCheckpointer(temporary_path_class=in_place)
 
     def __enter__(self) -> "Checkpoints":
         return self
@@ -289,11 +292,15 @@ class Checkpoints:
         lost, _ = check_paths(step, notes["state"], own, reset)
         try:
             if reset:
-                trained = find_trained(like, init, parts, workers)
-                new = start_anew(
-                    path / STATE, notes, like, own, workers, trained, integers
-                )
-                new = jax.device_put(new, places) if workers.inner else new
+                # Old and new workers meet in programs for which no mesh is right.
+                with jax.set_mesh(None):
+                    auto = with_auto_mesh(workers)
+                    trained = find_trained(like, init, parts, auto)
+                    new = start_anew(
+                        path / STATE, notes, like, own, auto, trained, integers
+                    )
+                    if workers.inner or auto is not workers:
+                        new = jax.device_put(new, places)
             else:
                 sources = match(step, notes["state"], own)
                 saved = SavedArrays(path / STATE, notes, sources, leaves, places, axes)

@@ -17,6 +17,7 @@ from decentral_jax._core.checks import (
 )
 from decentral_jax._core.numbers import PyTree, advance, cast_like, wide
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax.peers._schedule import Schedule
 from decentral_jax.peers._traces import Trace
 from decentral_jax.topology import AnyTopology
@@ -121,7 +122,7 @@ def replay(
         after = jax.tree.map(chosen, inner.init(model), after, state.inner)
         return changes, ReplayState(advance(state.count), recent, after)
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    return for_any_axes(init_fn, update_fn)
 
 
 def _weights(topology: AnyTopology | None, trace: Trace) -> np.ndarray:

@@ -22,6 +22,7 @@ from decentral_jax._core.checks import (
 )
 from decentral_jax._core.numbers import wide_zeros, with_dtypes_of
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax.transforms._checked import states_in
 from decentral_jax.transforms._ordering import OrderingState
 from decentral_jax.transforms._storm import StormState
@@ -183,7 +184,7 @@ def accumulate(
         micro_step = jnp.where(goes_on, count, 0)
         return new, AccumulationState(micro_step, total, inner_state, excess)
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    return for_any_axes(init_fn, update_fn)
 
 
 def _weight_of(extra_args: Mapping[str, Any]) -> jax.Array:

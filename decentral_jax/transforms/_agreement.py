@@ -10,6 +10,7 @@ from decentral_jax._core.checks import check_axis_name
 from decentral_jax._core.nnx import values
 from decentral_jax._core.numbers import PyTree, wide, widest
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax._exchange.inner import check_may_join, sum_over_parts
 from decentral_jax._exchange.packing import stacked
 from decentral_jax.transforms._checked import check_exchange, states_in
@@ -74,7 +75,7 @@ def measure_agreement(
         agreement = norms[2] / change
         return mean, AgreementState(agreement, jnp.sqrt(residual / change), new)
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    return for_any_axes(init_fn, update_fn)
 
 
 def _squared_norm(tree: PyTree, dtype: jnp.dtype) -> jax.Array:

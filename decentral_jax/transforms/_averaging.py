@@ -23,7 +23,6 @@ from decentral_jax._core.numbers import (
     PyTree,
     advance,
     cast_like,
-    covered,
     starting_copy,
     weighted,
     wide,
@@ -31,6 +30,7 @@ from decentral_jax._core.numbers import (
     widest,
     with_dtypes_of,
 )
+from decentral_jax._core.states import covered
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax.mixing import average, mix
 from decentral_jax.topology import AnyTopology, check_topology

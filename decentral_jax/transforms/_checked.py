@@ -17,6 +17,7 @@ from decentral_jax._core.checks import (
     require_params,
 )
 from decentral_jax._core.numbers import PyTree, with_dtypes_of
+from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax.transforms._stacks import on_leaves, on_stacks
 
 
@@ -72,7 +73,7 @@ def checked(
             check_trees("updates", updates, expected)
         return update_fn(updates, state, params, **extra_args)
 
-    return optax.GradientTransformationExtraArgs(init, update)
+    return for_any_axes(init, update)
 
 
 def check_exchange(exchange: object) -> None:

@@ -31,6 +31,7 @@ from decentral_jax._core.numbers import (
     wide_zeros,
 )
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax.compression import Compressor
 from decentral_jax.compression._base import (
     Leaves,
@@ -217,7 +218,7 @@ def error_feedback(
     # A selection has one key per leaf, so it needs the leaves.
     takes_stacks = selection is None
     kind = Elementwise if takes_stacks else optax.GradientTransformationExtraArgs
-    return kind(init_fn, update_fn)
+    return kind(*for_any_axes(init_fn, update_fn))
 
 
 class _Rule(NamedTuple):

@@ -18,13 +18,13 @@ from decentral_jax._core.numbers import (
     PyTree,
     advance,
     cast_like,
-    covered,
     sent_dtypes,
     starting_copy,
     wide,
     wide_copy,
     wide_zeros,
 )
+from decentral_jax._core.states import covered
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.gossip import bind, mix_differences
 from decentral_jax.mixing import average, mix

@@ -186,6 +186,12 @@ def _as_optimizer(
             f"type {type(optimizer).__name__}: first build the algorithm, and pass it "
             "to that object, as in nnx.Optimizer(model, dj.d_psgd(...), wrt=nnx.Param)."
         )
+    if hasattr(optimizer, "apply_gradients"):
+        raise TypeError(
+            f"optimizer must be an optax optimizer, got {type(optimizer).__name__}, as "
+            "Keras has them: keep it in model.compile, and pass "
+            "callbacks=[dj.sites.trainers.keras(store, period=...)] to model.fit."
+        )
     check_learning_rate(optimizer, "the learning rate passed as optimizer")
     if not callable(optimizer):
         return Elementwise(*optax.sgd(optimizer))

@@ -10,7 +10,8 @@ import numpy as np
 import optax
 
 from decentral_jax._core.checks import as_table, check_axis_name, check_int
-from decentral_jax._core.numbers import PyTree, advance, covered, weighted_model
+from decentral_jax._core.numbers import PyTree, advance, weighted_model
+from decentral_jax._core.states import covered
 from decentral_jax._core.wording import counted
 from decentral_jax._exchange.axis import WorkerAxis
 from decentral_jax._exchange.gossip import hub_average

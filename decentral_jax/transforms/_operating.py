@@ -17,6 +17,7 @@ from decentral_jax._core.checks import (
 )
 from decentral_jax._core.numbers import advance
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._exchange.explicit import for_any_axes
 
 __all__ = ["OperatingRatesState", "operating_rates"]
 
@@ -98,7 +99,7 @@ def operating_rates(
         inner_state = optax.tree.where(operates, inner_state, state.inner)
         return new, OperatingRatesState(advance(state.count), inner_state)
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    return for_any_axes(init_fn, update_fn)
 
 
 def _rates(rates: jax.typing.ArrayLike | Sequence[Any]) -> np.ndarray:

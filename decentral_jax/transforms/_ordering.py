@@ -22,6 +22,7 @@ from decentral_jax._core.checks import (
 from decentral_jax._core.nnx import values
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax.transforms._balancing import Leaves
 from decentral_jax.transforms._checked import states_in
 
@@ -154,7 +155,7 @@ def ordering(
         mean = structure.unflatten([leaf.mean(0) for leaf in leaves])
         return axis.mean(mean) if for_all else mean, state
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    return for_any_axes(init_fn, update_fn)
 
 
 def _new_if_finite(new: jax.Array, old: jax.Array) -> jax.Array:

@@ -10,11 +10,11 @@ from decentral_jax._core.checks import check_axis_name
 from decentral_jax._core.numbers import (
     PyTree,
     advance,
-    covered,
     weighted,
     weighted_model,
     widest,
 )
+from decentral_jax._core.states import covered
 from decentral_jax._exchange.axis import AxisName
 from decentral_jax.mixing import mix
 from decentral_jax.topology import AnyTopology, check_topology

@@ -9,6 +9,7 @@ from jax.flatten_util import ravel_pytree
 
 from decentral_jax._core.checks import check_int
 from decentral_jax._core.numbers import widest
+from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax._exchange.inner import check_may_join
 from decentral_jax.transforms._asynchronous import from_master
 from decentral_jax.transforms._checked import inner_optimizer
@@ -104,4 +105,4 @@ def ringleader(
         )
         return step, RingleaderState(rows, counts, means, total, new)
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    return for_any_axes(init_fn, update_fn)

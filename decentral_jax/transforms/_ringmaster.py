@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from decentral_jax._core.checks import check_int
+from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax.transforms._asynchronous import from_master
 from decentral_jax.transforms._checked import inner_optimizer
 
@@ -67,4 +68,4 @@ def ringmaster(
         )
         return step, RingmasterState(optax.safe_increment(ages), new)
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    return for_any_axes(init_fn, update_fn)

@@ -9,7 +9,8 @@ import numpy as np
 import optax
 
 from decentral_jax._core.checks import check_axis_name, check_int, check_interval
-from decentral_jax._core.numbers import advance, cast_like, covered, fitted, wide
+from decentral_jax._core.numbers import advance, cast_like, fitted, wide
+from decentral_jax._core.states import covered
 from decentral_jax._exchange.axis import AxisName
 from decentral_jax._exchange.gossip import bind, gossip_round, mix_decoded
 from decentral_jax._exchange.inner import check_may_join

@@ -149,13 +149,25 @@ class _Split(NamedTuple):
         self, fn: Callable[..., Any], in_specs: Any, out_specs: Any
     ) -> Callable[..., Any]:
         """Maps a function over the devices of a worker, which see only their parts."""
-        return jax.shard_map(
+        mapped = jax.shard_map(
             fn,
             in_specs=in_specs,
             out_specs=out_specs,
             axis_names=set(self.sizes),
             check_vma=False,
         )
+        explicit = jax.sharding.get_abstract_mesh().explicit_axes
+
+        def typed(spec):
+            kept = (tuple(n for n in names_in(x) if n in explicit) for x in spec)
+            return PartitionSpec(*kept)
+
+        def moved(*args):
+            # `shard_map` moves no array whose type says that it is split otherwise.
+            types = jax.tree.broadcast(jax.tree.map(typed, in_specs), args)
+            return mapped(*jax.sharding.reshard(args, types))
+
+        return moved if explicit else mapped
 
     def state_specs(self, init: Callable[[PyTree], PyTree]) -> PyTree:
         """Returns how the state of an optimizer is split, which its shapes tell.

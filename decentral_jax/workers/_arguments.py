@@ -93,10 +93,10 @@ class Arguments:
         """
         if not self.batch:
             return self.layout.moved((args, kwargs))
-        sharding = self.layout.of_examples
+        is_local = self.layout.sharding.is_fully_addressable
 
         def place(x):
-            if isinstance(x, np.ndarray) and not sharding.is_fully_addressable:
+            if isinstance(x, np.ndarray) and not is_local:
                 axes = tuple(filter(None, self.layout.spec))
                 raise ValueError(
                     "in several processes, batches must be arrays that span them, got "
@@ -108,7 +108,7 @@ class Arguments:
                 return x
             if not x.ndim or len(x) % math.prod(self.layout.shape):
                 return x  # `separate` refuses it, and names the remedy.
-            return jax.device_put(x, sharding)
+            return jax.device_put(x, self.layout.of_examples(x))
 
         given = self._signature.bind(*args, **kwargs)
         for name in self.batch:
@@ -123,7 +123,7 @@ class Arguments:
         own, shared, static = self.by_role(args, kwargs)
         for name in self.batch:
             if name in own:
-                own[name] = _divided(name, own[name], self.layout.shape)
+                own[name] = _divided(name, own[name], self.layout)
         return own, shared, static
 
     def by_role(
@@ -193,12 +193,12 @@ class Arguments:
             check_arrays(name, tree)
 
 
-def _divided(name: str, batch: PyTree, shape: tuple[int, ...]) -> PyTree:
+def _divided(name: str, batch: PyTree, layout: Layout) -> PyTree:
     """Divides the examples of a batch among the workers, in their order.
 
     Outside a traced function, only the types of the parts are needed.
     """
-    workers = math.prod(shape)
+    shape, workers = layout.shape, math.prod(layout.shape)
 
     def divided(path, x):
         place = name + jax.tree_util.keystr(path)
@@ -212,7 +212,8 @@ def _divided(name: str, batch: PyTree, shape: tuple[int, ...]) -> PyTree:
             )
         part = *shape, count // workers, *np.shape(x)[1:]
         if isinstance(x, Tracer):
-            return jnp.reshape(x, part)
+            split = layout.typed(x, layout.spec, 0) if layout.is_explicit else None
+            return jnp.reshape(x, part, out_sharding=split)
         return jax.ShapeDtypeStruct(part, jnp.result_type(x))
 
     check_arrays(name, batch)

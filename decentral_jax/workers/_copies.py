@@ -13,6 +13,7 @@ from jax.core import Tracer
 from jax.experimental import multihost_utils
 from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
+from decentral_jax._core.jax_private import inside_jit
 from decentral_jax._core.keys import is_key, unwrap_keys, wrap_keys
 from decentral_jax._core.nnx import models_beside_optimizers, outermost
 from decentral_jax._core.numbers import PyTree
@@ -20,7 +21,7 @@ from decentral_jax._core.states import told
 from decentral_jax._exchange.inner import Specs
 from decentral_jax.processes._agreement import agree
 from decentral_jax.processes._watch import calls
-from decentral_jax.workers._layout import Layout, inside_jit
+from decentral_jax.workers._layout import Layout
 
 logger = logging.getLogger(__name__)
 
@@ -193,24 +194,36 @@ def parts_of(
     )
 
 
-def first_worker(tree: PyTree, layout: Layout) -> PyTree:
-    """Returns the first worker's arrays on the first device of this process."""
+def first_worker(tree: PyTree, layout: Layout, split: bool) -> PyTree:
+    """Returns the first worker's arrays.
+
+    With `split`, they are on the whole mesh, and stay split over the inner axes.
+    Otherwise, they are on the first device of this process.
+    """
+    leaves, structure = jax.tree.flatten(tree)
+    arrays = list(map(unwrap_keys, leaves))
+    shardings = [layout.replicated] * len(arrays)
+    if split and layout.inner:
+        shardings = layout.shardings(arrays, None, len(layout.shape))
     with layout.own_mesh():
-        whole = _first(len(layout.shape), layout.replicated)(
-            jax.tree.map(unwrap_keys, tree)
-        )
-    return jax.tree.map(
-        lambda x, like: wrap_keys(x.addressable_data(0), like), whole, tree
-    )
+        arrays = _first(layout, *shardings)(arrays)
+    if not split:
+        arrays = [x.addressable_data(0) for x in arrays]
+    return structure.unflatten(map(wrap_keys, arrays, leaves))
 
 
 @functools.lru_cache(maxsize=128)
-def _first(axes: int, sharding: Sharding) -> Callable[[PyTree], PyTree]:
-    """Returns the jitted function that removes worker axes."""
-    return jax.jit(
-        lambda tree: jax.tree.map(lambda x: x[(0,) * axes], tree),
-        out_shardings=sharding,
-    )
+def _first(layout: Layout, *shardings: Sharding) -> Callable[[list], list]:
+    """Returns the jitted function that removes the worker axes of some leaves."""
+    first = (0,) * len(layout.shape)
+
+    def take(x):
+        if not layout.is_explicit:
+            return x[first]
+        split = layout.typed(x, PartitionSpec(), len(first))
+        return jax.sharding.auto_axes(lambda x: x[first], out_sharding=split)(x)
+
+    return jax.jit(lambda leaves: list(map(take, leaves)), out_shardings=[*shardings])
 
 
 def gathered(tree: PyTree) -> PyTree:

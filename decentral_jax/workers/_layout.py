@@ -13,7 +13,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 from jax.core import Tracer
-from jax.extend import core
 from jax.sharding import (
     AxisType,
     Mesh,
@@ -24,12 +23,17 @@ from jax.sharding import (
 )
 
 from decentral_jax._core.checks import check_axis_name, check_int
+from decentral_jax._core.jax_private import inside_jit
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.wording import counted
 from decentral_jax._exchange.axis import DEVICES, VIRTUAL, AxisName
-from decentral_jax._exchange.inner import Specs, present_spec, reduced, resolve
-
-inside_jit: Callable[[], bool] = getattr(core, "unsafe_am_i_under_a_jit_DO_NOT_USE")  # noqa: B009
+from decentral_jax._exchange.inner import (
+    Specs,
+    names_in,
+    present_spec,
+    reduced,
+    resolve,
+)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -50,10 +54,12 @@ class Layout:
         inner: dict[str, int],
         groups: np.ndarray,
         shape: Any,
+        kind: AxisType,
     ) -> "Layout":
         """Divides worker axes evenly over the rows of `groups`, which hold devices.
 
-        `shape` is the argument of `Workers`, for the message.
+        `shape` is the argument of `Workers`, for the message. `kind` is the type of all
+        axes of the mesh.
         """
         # Split outer axes over the devices first, so that inner levels communicate
         # within a device. `split` holds the number of parts of each axis, `left` the
@@ -78,7 +84,8 @@ class Layout:
         # one has an axis of size 1: XLA:CPU takes three times as long for its gradients
         # of matrices in a `vmap`. With inner axes, there is a mesh axis even if one
         # group of devices runs all workers.
-        alone = groups.size == 1 < math.prod(sizes.values()) and not inner
+        needs_mesh = bool(inner) or kind == AxisType.Explicit
+        alone = groups.size == 1 < math.prod(sizes.values()) and not needs_mesh
         on_mesh: dict[str, str] = {}
         virtual = {}
         for name, size, parts in zip(sizes, sizes.values(), split, strict=True):
@@ -90,7 +97,8 @@ class Layout:
         parts = dict(zip(sizes, split, strict=True))
         axes = {on_mesh[name]: parts[name] for name in on_mesh} or {"device": 1}
         axes |= inner
-        mesh = with_auto_axes(Mesh(groups.reshape(tuple(axes.values())), tuple(axes)))
+        grid = groups.reshape(tuple(axes.values()))
+        mesh = Mesh(grid, tuple(axes), axis_types=(kind,) * len(axes))
         spec = PartitionSpec(*map(on_mesh.get, sizes))
         return cls(sizes, inner, mesh, spec, virtual)
 
@@ -106,6 +114,11 @@ class Layout:
         if not self.in_one_map:
             axes |= {k: n for k, n in self.mesh.shape.items() if k not in self.inner}
         return axes
+
+    @functools.cached_property
+    def is_explicit(self) -> bool:
+        """Whether the types of arrays say how they are split, along any axis."""
+        return AxisType.Explicit in self.mesh.axis_types
 
     @functools.cached_property
     def in_one_map(self) -> bool:
@@ -124,17 +137,32 @@ class Layout:
         """Sharding of arrays with leading worker axes."""
         return self.replicated if self.in_one_map else self.split(*self.spec)
 
-    @functools.cached_property
-    def of_examples(self) -> Sharding:
-        """Sharding of a batch `[examples, ...]` of all workers."""
+    def of_examples(self, batch: jax.Array) -> Sharding:
+        """Returns the sharding of a batch `[examples, ...]` of all workers."""
         if self.in_one_map:
             return self.replicated
-        return self.split(tuple(name for name in self.spec if name))
+        # XLA splits along Auto axes as it sees fit.
+        spec = present_spec(batch, 0, self.inner) if self.is_explicit else ()
+        first, *others = spec or (None,)
+        return self.split((*filter(None, self.spec), *names_in(first)), *others)
 
     def split(self, *entries: Any) -> NamedSharding:
         """Returns the sharding with these entries of a partition spec."""
-        spec = reduced(PartitionSpec(*entries), self.mesh.shape)
+        spec = PartitionSpec(*entries)
+        if not self.is_explicit:
+            spec = reduced(spec, self.mesh.shape)
         return NamedSharding(self.mesh, spec)
+
+    def typed(self, x: jax.Array, lead: PartitionSpec, axes: int) -> NamedSharding:
+        """Returns the type of an array with `lead` in place of its first `axes` axes.
+
+        Of the array's own type, only the inner axes remain.
+        """
+        explicit = self.mesh.explicit_axes
+        own = jax.typeof(x).sharding.spec[axes:]
+        entries = [name if name in explicit else None for name in lead]
+        entries += [tuple(n for n in names_in(x) if n in self.inner) for x in own]
+        return NamedSharding(self.mesh.abstract_mesh, PartitionSpec(*entries))
 
     def shardings(self, tree: PyTree, specs: Specs, axes: int, *lead: Any) -> PyTree:
         """Returns the sharding of every array of a tree; see `Workers.replicate`.
@@ -142,7 +170,7 @@ class Layout:
         The specs leave out the first `axes` axes of the arrays, those of the workers.
         The entries in `lead` take their place. One sharding may stand for all.
         """
-        if specs is None and not self.inner:
+        if specs is None and not (self.inner or self.is_explicit):
             return self.sharding if lead else self.replicated
         if specs is None:
             specs = jax.tree.map(lambda x: present_spec(x, axes, self.inner), tree)
@@ -150,14 +178,20 @@ class Layout:
             lambda x: jax.ShapeDtypeStruct(jnp.shape(x)[axes:], jnp.result_type(x)),
             tree,
         )
-        return jax.tree.map(
-            lambda spec: self.split(*lead, *spec), resolve(specs, one, self.inner)
-        )
+
+        def sharding(x, spec):
+            # With Explicit axes, results have an entry per dimension. Arguments with
+            # fewer would be compiled for separately.
+            rest = [None] * (x.ndim - len(spec))
+            return self.split(*lead, *spec, *rest)
+
+        return jax.tree.map(sharding, one, resolve(specs, one, self.inner))
 
     def own_mesh(self) -> contextlib.AbstractContextManager:
         """Returns a context that replaces the caller's mesh by the workers' mesh."""
         present = jax.sharding.get_abstract_mesh()
-        if present.empty or present == self.mesh.abstract_mesh:
+        is_needed = self.is_explicit or not present.empty
+        if not is_needed or present == self.mesh.abstract_mesh:
             return contextlib.nullcontext()
         if inside_jit():
             return jax.sharding.use_abstract_mesh(self.mesh.abstract_mesh)
@@ -210,7 +244,7 @@ class Layout:
             results = lax.optimization_barrier(fn(own, shared))
             return jax.tree.map(lambda x: jnp.expand_dims(x, unit_axes), results)
 
-        return jax.shard_map(
+        mapped = jax.shard_map(
             one_device,
             mesh=self.mesh,
             in_specs=(self.spec, PartitionSpec()),
@@ -222,14 +256,22 @@ class Layout:
             # XLA splits the function over the inner axes.
             axis_names=set(self.mesh.axis_names) - set(self.inner),
         )
+        if not self.is_explicit:
+            return mapped
+
+        # `shard_map` moves no array whose type says that it is elsewhere.
+        def moved(tree, lead):
+            return jax.tree.map(
+                lambda x: jax.sharding.reshard(x, self.typed(x, lead, len(lead))), tree
+            )
+
+        return lambda own, shared: mapped(
+            moved(own, self.spec), moved(shared, PartitionSpec())
+        )
 
 
 def with_auto_axes(mesh: Mesh) -> Mesh:
-    """Returns the same mesh, in which XLA may choose how to split arrays.
-
-    In the meshes that `jax.make_mesh` returns, the types of arrays say how they are
-    split, which a step for one worker cannot know.
-    """
+    """Returns the same mesh, in which XLA may choose how to split arrays."""
     types = (AxisType.Auto,) * len(mesh.axis_names)
     return Mesh(mesh.devices, mesh.axis_names, axis_types=types)
 

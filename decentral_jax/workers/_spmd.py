@@ -12,15 +12,16 @@ from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar
 import jax
 import jax.numpy as jnp
 from jax.core import Tracer
+from jax.sharding import AxisType
 from jax.stages import Wrapped
 
+from decentral_jax._core.jax_private import inside_jit
 from decentral_jax._core.nnx import first_tie, tie_in_modules, variables_of
 from decentral_jax._core.numbers import PyTree
 from decentral_jax.processes._agreement import agree
 from decentral_jax.processes._watch import calls
 from decentral_jax.workers._arguments import Arguments
 from decentral_jax.workers._in_place import InPlace
-from decentral_jax.workers._layout import inside_jit
 from decentral_jax.workers._objects import Call, Objects, unflattened
 from decentral_jax.workers._references import objects_of, with_objects
 from decentral_jax.workers._specialize import Specializer, remember
@@ -56,9 +57,9 @@ class Spmd(Generic[P, R]):
     Usually, it is one jitted function. A call has to look at its arguments to choose
     the program in three cases:
 
-    - With inner axes, the results are split over them like the arguments. XLA would
-      choose how to split the results. A state that returns with another sharding would
-      compile the next step again, and could take more memory.
+    - With inner Auto axes, the results are split over them like the arguments. XLA
+      would choose how to split the results. A state that returns with another sharding
+      would compile the next step again, and could take more memory.
     - With `specialize`, step counters choose the branches.
     - With several processes, the first call with arguments of new types compares the
       lowered program with those of the other processes. A different topology, option,
@@ -85,7 +86,9 @@ class Spmd(Generic[P, R]):
         self._is_first_call = True
         self._has_processes = not layout.replicated.is_fully_addressable
         self._specializer = Specializer(self._has_processes) if specialize else None
-        self._chooses = bool(specialize or layout.inner or self._has_processes)
+        # Along Explicit axes, the types of the results say how they are split.
+        self._splits_results = bool(layout.inner) and not layout.is_explicit
+        self._chooses = specialize or self._splits_results or self._has_processes
         self._objects = Objects(arguments.static_places)
         self._compared: set[Hashable] = set()
         self._jitted: dict[Hashable, Wrapped] = {}
@@ -163,7 +166,7 @@ class Spmd(Generic[P, R]):
         )
         is_traced = any(isinstance(leaf, Tracer) for leaf in leaves)
         shardings, run, counters = (), None, {}
-        if self._layout.inner and not is_traced:
+        if self._splits_results and not is_traced:
             shardings = tuple(map(_sharding_of, own_leaves))
         if self._specializer and not (is_traced or inside_jit()):
             trace = functools.partial(self._trace, args, kwargs)
@@ -249,16 +252,19 @@ class Spmd(Generic[P, R]):
 
     def one_worker(
         self, *args: Any, **kwargs: Any
-    ) -> tuple[PyTree, PyTree, Callable[..., R], dict[str, int], dict[str, int]]:
+    ) -> tuple[PyTree, PyTree, Callable[..., R], dict[str, int], dict[str, int], Any]:
         """Returns what `dj.communication_cost` traces, after a check of the arguments.
 
         These are the workers' own arguments, with worker axes; the shared ones; the
-        function of both for one worker; and the sizes of the worker and inner axes.
+        function of both for one worker; the sizes of the worker and inner axes; and
+        their type.
         """
         own, shared, static = self._arguments.separate(args, kwargs)
         self._arguments.check(own, shared)
         call = functools.partial(self._arguments.call, static)
-        return own, shared, call, self._layout.sizes, self._layout.inner
+        layout = self._layout
+        kind = AxisType.Explicit if layout.is_explicit else AxisType.Auto
+        return own, shared, call, layout.sizes, layout.inner, kind
 
 
 def _all_workers(

@@ -1,13 +1,16 @@
 """The class `Workers`."""
 
+import copy
+import dataclasses
 import functools
+import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import jax
 import numpy as np
-from jax.sharding import Mesh, PartitionSpec, Sharding
+from jax.sharding import AxisType, Mesh, PartitionSpec, Sharding
 
 from decentral_jax._core.checks import check_arrays, check_axis_name, check_leading_axes
 from decentral_jax._core.nnx import tie_in_modules
@@ -35,6 +38,13 @@ from decentral_jax.workers._one_model import one_model
 from decentral_jax.workers._placement import device_groups
 from decentral_jax.workers._spmd import P, R, Spmd
 
+logger = logging.getLogger(__name__)
+
+AUTO_COPY = (
+    "the workers get a copy of the mesh with Auto axes, so that out_sharding fails in "
+    "the step, and its results do not fit jax.set_mesh(mesh): pass explicit=True to "
+    "keep the mesh, or explicit=False and call jax.set_mesh(workers.mesh)"
+)
 # Options of XLA by platform. On TPU, at most five permutes are under way by default,
 # and a sixth one waits for them.
 OPTIONS = {"tpu": {"xla_max_concurrent_async_collective_permutes": 64}}
@@ -63,6 +73,10 @@ class Workers:
         `{"fsdp": 2}`: the devices of each worker. XLA splits the worker's computation
         over them, as the shardings of its arrays demand. The worker's function does not
         see these axes. Wrap the algorithm in `dj.sharded`.
+      explicit: True for a step that is written for Explicit axes, with `out_sharding`.
+        A mesh is then used as it is, and results lie on it; without one, all axes of
+        `mesh` are Explicit. With False or None, all axes become Auto. None warns if
+        that changes the mesh of `jax.set_mesh`.
 
     Attributes:
       axis_name: Name of the worker axis, to pass to transformations. A tuple of names
@@ -100,7 +114,9 @@ class Workers:
         *,
         topology: AnyTopology | None = None,
         inner: Mapping[str, int] | None = None,
+        explicit: bool | None = None,
     ):
+        _check_flag_or_none("explicit", explicit)
         if isinstance(shape, Mesh):
             if any(x is not None for x in (devices, topology, inner)):
                 raise ValueError(
@@ -135,12 +151,21 @@ class Workers:
         self.num_devices = groups.size
         if isinstance(shape, Mesh):
             spec = PartitionSpec(*names)
-            self._layout = Layout(sizes, self.inner, with_auto_axes(shape), spec, {})
+            mesh = shape if explicit else with_auto_axes(shape)
+            is_set = shape.abstract_mesh == jax.sharding.get_abstract_mesh()
+            if explicit is None and is_set and mesh != shape:
+                logger.warning(AUTO_COPY)
+            self._place(Layout(sizes, self.inner, mesh, spec, {}))
         else:
-            self._layout = Layout.of(sizes, self.inner, groups, shape)
-        self.mesh = self._layout.mesh
-        self.sharding, self.replicated = self._layout.sharding, self._layout.replicated
+            kind = AxisType.Explicit if explicit else AxisType.Auto
+            self._place(Layout.of(sizes, self.inner, groups, shape, kind))
         self._once = functools.lru_cache(32)(Spmd)
+
+    def _place(self, layout: Layout) -> None:
+        self._layout = layout
+        self.mesh = layout.mesh
+        self.sharding = layout.sharding
+        self.replicated = layout.replicated
 
     if not TYPE_CHECKING:
 
@@ -262,7 +287,9 @@ class Workers:
         """
         return gathered(tree)
 
-    def model(self, opt_state: Any, params: Any = None) -> Any:
+    def model(
+        self, opt_state: Any, params: Any = None, *, split: bool | None = None
+    ) -> Any:
         """Returns one ordinary model, without worker axes: the one to evaluate.
 
         The program's own functions for evaluation, sampling, and files accept it. Its
@@ -275,14 +302,20 @@ class Workers:
             `TrainState` of Flax, or a named tuple with `params` and `opt_state`.
           params: The parameters of all workers; or the nnx model that the
             `nnx.Optimizer` updates. A `TrainState` holds its own.
+          split: With True, the model is on `mesh`, and stays split over the inner axes.
+            With False, it is whole, on the first device of each process. None means
+            True with Explicit axes, and with inner axes in a single process.
 
         Returns:
-          An object like `params`, or a `TrainState` without the optimizer's state, in
-          each process.
+          An object like `params`, or a `TrainState` without the optimizer's state.
         """
+        _check_flag_or_none("split", split)
+        if split is None:
+            is_local = self.sharding.is_fully_addressable
+            split = self._layout.is_explicit or (bool(self.inner) and is_local)
         step = self.spmd(one_model, static_argnames="axis_name")
         one = step(opt_state, params, axis_name=self.axis_name)
-        return first_worker(one, self._layout)
+        return first_worker(one, self._layout, split)
 
     def spmd(
         self,
@@ -396,6 +429,22 @@ class Workers:
             return self._once(*setting)
         count_call(fn)
         return Spmd(*setting)
+
+
+def with_auto_mesh(workers: Workers) -> Workers:
+    """Returns the same workers, on a mesh whose axes are all Auto."""
+    if not workers._layout.is_explicit:
+        return workers
+    twin = copy.copy(workers)
+    twin._place(dataclasses.replace(workers._layout, mesh=with_auto_axes(workers.mesh)))
+    return twin
+
+
+def _check_flag_or_none(name: str, value: object) -> None:
+    if not (value is None or isinstance(value, bool)):
+        raise TypeError(
+            f"{name} must be True, False, or None, got {value!r}: pass one of these."
+        )
 
 
 def check_workers(value: object) -> Workers:
