@@ -26,7 +26,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { python: "3.11", jax: "jax==0.10.0", name: oldest }
+          - { python: "3.11", jax: "jax==0.10.0 optax==0.2.6", name: oldest }
           - { python: "3.12", jax: "", name: newest }
           - { python: "3.13", jax: "", name: newest }
     name: Python ${{ matrix.python }}, ${{ matrix.name }} JAX
@@ -39,7 +39,7 @@ jobs:
           cache-dependency-path: pyproject.toml
       - name: README's test command
         run: |
-          echo "${{ matrix.jax }}" > "$RUNNER_TEMP/constraints.txt"
+          printf '%s\n' ${{ matrix.jax }} > "$RUNNER_TEMP/constraints.txt"
           export PIP_CONSTRAINT="$RUNNER_TEMP/constraints.txt"
           bash -euc "$(grep '^pip install.*pytest' README.md) $ALL"
         env:
@@ -88,6 +88,28 @@ jobs:
           python-version: "3.13"
       - run: pip install -e . chex pytest pytest-xdist
       - run: python -m pytest tests/contracts/test_trajectories.py
+
+  # Each in its own environment, and as root, for a network namespace with only loopback.
+  trainers:
+    if: contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name)
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { name: keras, packages: "keras" }
+          - { name: tunix, packages: "google-tunix" }
+          - { name: maxtext, packages: "'maxtext[tpu]'" }
+          - { name: levanter, packages: "--pre marin-levanter" }
+          - { name: flax, packages: "'.[flax]'" }
+    steps:
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: pip install -e ".[sites]" pytest pytest-xdist ${{ matrix.packages }}
+      - run: sudo "$(command -v python)" -m pytest -n0 tests/trainers -k ${{ matrix.name }}
 
   docs:
     runs-on: ubuntu-latest

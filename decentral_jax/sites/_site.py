@@ -61,6 +61,8 @@ class Site:
       poll: Seconds between two questions to the store.
       name: Letters, digits, "-", and "_" by which the log calls this site; by default,
         the name of the machine. Each start appends other random digits to it.
+      step: Steps that this job has behind it, as after a checkpoint of its own. If the
+        run has fewer, it continues at this number, with its own model.
 
     Attributes:
       name: This name, with its digits.
@@ -99,8 +101,10 @@ class Site:
         grace: float = 60.0,
         poll: float = 1.0,
         name: str | None = None,
+        step: int = 0,
     ):
         self._period = check_int("period", period, minimum=1)
+        self._step = check_int("step", step, minimum=0)
         if num_steps is not None:
             num_steps = check_int("num_steps", num_steps, minimum=1)
         check_choice("outer", outer, get_args(Outer))
@@ -133,7 +137,6 @@ class Site:
             # The order of the leaves in the files.
             "order": dict(zip(self._leaves, range(len(self._leaves)), strict=True)),
         }
-        self._step = 0
         self._common_step = 0  # the run's, after the last exchange
         self._round = 0
         self._is_exchanging = False

@@ -1,0 +1,100 @@
+"""A callback for Keras on JAX."""
+
+import importlib
+from typing import Any
+
+from decentral_jax.sites.trainers._guest import Guest, check_options
+
+
+def keras(store: Any, **options: Any) -> Any:
+    """Returns a callback with which `model.fit` of Keras joins a run.
+
+    Pass it first, so that the other callbacks see the common model. Sites exchange the
+    trainable variables; the statistics of batch normalization stay each site's own. ::
+
+        site = dj.sites.trainers.keras("s3://b/run", period=100)
+        model.fit(data, epochs=10, callbacks=[site, *others])
+
+    Args:
+      store: As in `dj.sites.Site`.
+      **options: Further arguments of `dj.sites.Site`. Steps are those of the optimizer.
+
+    Raises:
+      ValueError: If Keras has another backend than JAX. `fit` raises it for an
+        optimizer with `use_ema`.
+    """
+    check_options(store, options)
+    library = importlib.import_module("keras")
+    if library.config.backend() != "jax":
+        raise ValueError(
+            f"Keras must run on JAX, got {library.config.backend()!r}: set "
+            "KERAS_BACKEND=jax before you import it."
+        )
+
+    class SiteCallback(_Callback, library.callbacks.Callback):
+        pass
+
+    return SiteCallback(store, options)
+
+
+class _Callback:
+    model: Any  # Reading it fetches the variables from the training step.
+    params: dict[str, Any]
+
+    def __init__(self, store: Any, options: dict[str, Any]):
+        super().__init__()
+        self._store = store
+        self._options = options
+        self._guest: Guest | None = None
+
+    @property
+    def _optimizer(self) -> Any:
+        optimizer = self.model.optimizer
+        return getattr(optimizer, "inner_optimizer", optimizer)  # with a loss scale
+
+    def _read(self) -> tuple[list[Any], int]:
+        values = [variable.value for variable in self.model.trainable_variables]
+        return values, int(self._optimizer.iterations)
+
+    def _write(self, guest: Guest, values: list[Any], step: int) -> None:
+        for variable, value in zip(self.model.trainable_variables, values, strict=True):
+            variable.assign(value)
+        if guest.step > step:
+            # With accumulation, the public `iterations` is computed from this one.
+            batches = self._optimizer.gradient_accumulation_steps or 1
+            self._optimizer._iterations.assign(guest.step * batches)
+
+    def on_train_begin(self, logs: Any = None) -> None:
+        self._guest = None
+        if self.model.optimizer.use_ema:
+            raise ValueError(
+                "the optimizer must not have use_ema=True, which would end with an "
+                "average of this site's own models: pass use_ema=False."
+            )
+
+    def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
+        # Not earlier: other callbacks restore checkpoints when training begins.
+        if self._guest is None:
+            last = None
+            if self.params["steps"] is not None:
+                last = self.params["epochs"] * self.params["steps"]
+                last //= self._optimizer.gradient_accumulation_steps or 1
+            values, step = self._read()
+            self._guest = Guest(values, self._store, step, last, self._options)
+            self._write(self._guest, self._guest.own, step)
+        else:
+            self._write(self._guest, self._guest.own, self._guest.step)
+
+    def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
+        assert self._guest is not None
+        values, step = self._read()
+        self._guest.after_step(values, step, (logs or {}).get("loss"))
+        self._write(self._guest, self._guest.common, step)
+        if self._guest.has_ended:
+            self.model.stop_training = True
+
+    def on_train_end(self, logs: Any = None) -> None:
+        # The data, or another callback, may have ended the training before the run.
+        if self._guest is not None and not self._guest.has_ended:
+            self._guest.end()
+            self._write(self._guest, self._guest.common, self._guest.step)

@@ -1,0 +1,87 @@
+"""Hooks for Tunix's `PeftTrainer`."""
+
+from typing import Any
+
+from decentral_jax.sites.trainers._guest import (
+    Guest,
+    check_options,
+    trained_kind,
+    with_schedules_at,
+)
+
+
+def tunix(store: Any, *, hooks: Any = None, **options: Any) -> Any:
+    """Returns training hooks with which a `PeftTrainer` of Tunix joins a run.
+
+    Sites exchange what the trainer trains: the adapters, if the model has any. ::
+
+        trainer.with_training_hooks(dj.sites.trainers.tunix("s3://b/run", period=100))
+
+    Args:
+      store: As in `dj.sites.Site`.
+      hooks: Your own `TrainingHooks`, since a trainer has room for only one object.
+      **options: Further arguments of `dj.sites.Site`.
+    """
+    check_options(store, options)
+    return _Hooks(store, hooks, options)
+
+
+class _Hooks:
+    def __init__(self, store: Any, others: Any, options: dict[str, Any]):
+        self._store = store
+        self._others = others
+        self._options = options
+        self._guest: Guest | None = None
+        self._holds_own = False  # whether the model has the site's own parameters
+
+    def _pass_on(self, name: str, *arguments: Any) -> None:
+        if self._others is not None:
+            getattr(self._others, name)(*arguments)
+
+    def _show_common(self, trainer: Any, loss: Any = None) -> Guest:
+        """Joins the run, or tells it of new steps, and loads the common model."""
+        from flax import nnx
+
+        params = nnx.state(trainer.model, trained_kind(trainer.model))
+        step, last = trainer.train_steps, trainer.config.max_steps
+        if self._guest is None:
+            self._guest = Guest(params, self._store, step, last, self._options)
+        elif self._holds_own:
+            self._guest.after_step(params, step, loss)
+        guest = self._guest
+        nnx.update(trainer.model, guest.common)
+        self._holds_own = False
+        if guest.step > step:
+            trainer._train_steps = guest.step  # Tunix has no public way to set it.
+            state = nnx.state(trainer.optimizer)
+            nnx.update(trainer.optimizer, with_schedules_at(state, guest.step))
+        return guest
+
+    def on_train_start(self, trainer: Any) -> None:
+        self._show_common(trainer)
+        self._pass_on("on_train_start", trainer)
+
+    def on_train_step_start(self, trainer: Any) -> None:
+        from flax import nnx
+
+        self._pass_on("on_train_step_start", trainer)
+        # No hook ends the first step, or one that only accumulates gradients.
+        if self._guest is not None and not self._holds_own:
+            nnx.update(trainer.model, self._guest.own)
+            self._holds_own = True
+
+    def on_train_step_end(self, trainer: Any, step: int, loss: Any) -> None:
+        self._show_common(trainer, loss)
+        self._pass_on("on_train_step_end", trainer, step, loss)
+
+    def on_eval_step_start(self, trainer: Any) -> None:
+        self._show_common(trainer)
+        self._pass_on("on_eval_step_start", trainer)
+
+    def on_eval_step_end(self, trainer: Any, loss: Any) -> None:
+        self._pass_on("on_eval_step_end", trainer, loss)
+
+    def on_train_end(self, trainer: Any) -> None:
+        self._show_common(trainer).end()  # The data may have ended before the run.
+        self._show_common(trainer)
+        self._pass_on("on_train_end", trainer)

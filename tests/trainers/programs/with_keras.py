@@ -1,0 +1,55 @@
+"""A classifier in Keras, with its callback for checkpoints."""
+
+import os
+
+os.environ["KERAS_BACKEND"] = "jax"
+
+import common
+import keras
+
+import decentral_jax as dj
+
+given = common.options()
+keras.utils.set_random_seed(0)
+model = keras.Sequential(
+    [keras.Input([15]), keras.layers.Embedding(32, 8), keras.layers.Dense(32)]
+)
+model.compile(
+    keras.optimizers.AdamW(keras.optimizers.schedules.CosineDecay(0.05, common.STEPS)),
+    keras.losses.SparseCategoricalCrossentropy(from_logits=True),
+)
+path = os.path.join(given.folder, "model.weights.h5")
+model.optimizer.build(model.trainable_variables)
+if os.path.exists(path):
+    model.load_weights(path)
+
+
+def say(event):
+    weights = [x.value for x in model.trainable_variables]
+    common.say(event, model.optimizer.iterations, common.digest(weights))
+
+
+class Report(keras.callbacks.Callback):
+    def on_train_batch_end(self, batch, logs):
+        common.after_step(given, int(self.model.optimizer.iterations), logs["loss"])
+
+    def on_test_begin(self, logs):
+        say("evaluated")
+
+
+callbacks = [keras.callbacks.ModelCheckpoint(path, save_weights_only=True), Report()]
+if given.store:
+    callbacks.insert(0, dj.sites.trainers.keras(given.store, **common.SITE))
+rows, test = common.tokens(given.seed, 8 * common.EVERY), common.tokens(9, 8)
+say("started")
+model.fit(
+    rows[:, :-1],
+    rows[:, 1:],
+    batch_size=8,
+    epochs=given.steps // common.EVERY,
+    initial_epoch=int(model.optimizer.iterations) // common.EVERY,
+    validation_data=(test[:, :-1], test[:, 1:]),
+    callbacks=callbacks,
+    verbose=0,
+)
+say("ended")
