@@ -1,7 +1,32 @@
-"""`python -m decentral_jax` prints the version and names the commands."""
+"""`python -m decentral_jax` prints the version, and `check` tests the devices."""
 
-import decentral_jax
+import argparse
+import sys
+from collections.abc import Sequence
 
-print(f"decentral_jax {decentral_jax.__version__}")
-print("To start several processes: python -m decentral_jax.launch --help")
-print("In a checkout, experiments: python -m experiments --help")
+from decentral_jax._core.version import __version__
+from decentral_jax._hardware.command import check
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Runs the command, and returns its exit code."""
+    parser = argparse.ArgumentParser(prog="python -m decentral_jax")
+    parser.add_argument("--version", action="store_true", help="the default")
+    parser.add_argument(
+        "command",
+        nargs="?",
+        choices=["check"],
+        help="run each family of algorithms on the devices, compare with one CPU, time "
+        "a step, and print a report",
+    )
+    if parser.parse_args(arguments).command == "check":
+        return check()
+    print(f"decentral_jax {__version__}")
+    print("To test new hardware: python -m decentral_jax check")
+    print("To start several processes: python -m decentral_jax.launch --help")
+    print("In a checkout, experiments: python -m experiments --help")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -28,8 +28,7 @@ body:
     attributes:
       label: Versions
       description: >-
-        Output of `python -c "import decentral_jax as dj, jax; print(dj.__version__);
-        jax.print_environment_info()"`. In a checkout, add the output of
+        Output of `python -m decentral_jax check`, or, for an experiment, of
         `python -m experiments --version`.
       render: text
     validations:

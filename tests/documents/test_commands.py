@@ -174,6 +174,9 @@ RECIPES = "tests/documents/test_recipes.py::test_"
 # test that executes the command, or the reason why nothing does.
 COVERED = {
     PARSED: [parses],
+    r"python -m decentral_jax check": [
+        "tests/measuring/test_hardware_check.py::test_the_whole_check_passes"
+    ],
     r"python -m decentral_jax\.launch": [f"{RECIPES}launch"],
     r"python -m decentral_jax\.launch .*": [launches, f"{RECIPES}launch"],
     r"python -m decentral_jax\.peers key": [

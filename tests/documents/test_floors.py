@@ -23,7 +23,7 @@ FLOORS = [
     "evaluation peers",
     "transforms workers",
     "algorithms checkpoints data metrics testing",
-    "engine sites __init__",
+    "engine sites _hardware __init__",
     "planning v0_1 __main__",
 ]
 FLOOR = {room: floor for floor, rooms in enumerate(FLOORS) for room in rooms.split()}

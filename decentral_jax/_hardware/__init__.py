@@ -1,0 +1,1 @@
+"""`python -m decentral_jax check`: whether the library works on these devices."""
