@@ -26,7 +26,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { python: "3.11", jax: "jax==0.10.0 optax==0.2.6", name: oldest }
+          - { python: "3.11", jax: "jax==0.10.0", name: oldest }
           - { python: "3.12", jax: "", name: newest }
           - { python: "3.13", jax: "", name: newest }
     name: Python ${{ matrix.python }}, ${{ matrix.name }} JAX
@@ -39,7 +39,7 @@ jobs:
           cache-dependency-path: pyproject.toml
       - name: README's test command
         run: |
-          printf '%s\n' ${{ matrix.jax }} > "$RUNNER_TEMP/constraints.txt"
+          echo "${{ matrix.jax }}" > "$RUNNER_TEMP/constraints.txt"
           export PIP_CONSTRAINT="$RUNNER_TEMP/constraints.txt"
           bash -euc "$(grep '^pip install.*pytest' README.md) $ALL"
         env:
@@ -87,6 +87,18 @@ jobs:
         with:
           python-version: "3.13"
       - run: pip install -e . chex pytest pytest-xdist
+      - run: python -m pytest tests/contracts/test_trajectories.py
+
+  # The experiments, which the other jobs include, need later versions than the library.
+  lower_bounds:
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: pip install -e . chex pytest pytest-xdist jax==0.10.0 optax==0.2.6
       - run: python -m pytest tests/contracts/test_trajectories.py
 
   # Each in its own environment, and as root, for a network namespace with only loopback.

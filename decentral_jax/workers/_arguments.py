@@ -235,8 +235,13 @@ def reads_nothing(fn: Callable[..., Any]) -> bool:
 
     So it is for functions of this library such as `dj.eval_params`.
     """
-    plain = isinstance(fn, types.FunctionType) and fn.__closure__ is None
-    return plain and str(fn.__module__).startswith("decentral_jax.")
+    if not isinstance(fn, types.FunctionType):
+        return False
+    # A user's wrapper may have copied `__module__`, but not the globals.
+    if not str(fn.__globals__.get("__name__")).startswith("decentral_jax."):
+        return False
+    wrapped = getattr(fn, "__wrapped__", None)
+    return fn.__closure__ is None if wrapped is None else reads_nothing(wrapped)
 
 
 def count_call(fn: Callable[..., Any]) -> None:

@@ -225,10 +225,13 @@ def test_short_runs_exchange_often(num_steps):
     assert np.count_nonzero(costs.bytes_sent) >= min(num_steps, 7)
 
 
-def test_accelerators_hide_exchanges(monkeypatch):
+def test_tpus_hide_exchanges(monkeypatch):
     """Of 3.85 steps of exchange, two are hidden, because it has two halves."""
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
     network, compute = planning.Network(1e8, 0.0, N), 2 * 7 / 8 * SIZE / 1e8 / 3.85
+    found = planning.plan(PARAMS, network, compute=compute, num_steps=10_000)
+    assert found.recommended != "streaming DiLoCo"
+    monkeypatch.setattr(jax, "default_backend", lambda: "tpu")
     found = planning.plan(PARAMS, network, compute=compute, num_steps=10_000)
     assert found.recommended == "streaming DiLoCo"
     (best,) = (step for step in found if step.name == found.recommended)

@@ -248,7 +248,7 @@ def test_models_of_several_devices_are_put_together():
     workers = dj.Workers(N, inner={"fsdp": 2})
     params = workers.replicate(X, specs=jax.P("fsdp"))
     tx = dj.sharded(dj.d_psgd(0.1, dj.topology.ring(N)), jax.P("fsdp"))
-    one = workers.model(workers.spmd(tx.init)(params), params)
+    one = workers.model(workers.spmd(tx.init)(params), params, split=False)
     np.testing.assert_array_equal(one, X)
     assert len(one.devices()) == 1
 

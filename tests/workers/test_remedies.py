@@ -174,6 +174,15 @@ def _():
     assert not model.kernel[...].any()
 
 
+@refusal("pass one of these")
+def _():
+    yield lambda: dj.Workers(4, explicit="yes")
+    assert dj.Workers(4, explicit=True).mesh.explicit_axes
+    model, optimizer = pair()
+    yield lambda: four().model(optimizer, model, split="no")
+    assert len(four().model(optimizer, model, split=False).kernel.devices()) == 1
+
+
 @refusal("pass, for example, dj.Workers(8)")
 def _():
     yield lambda: dj.data.Loader(np.ones(16), 8, 2)
