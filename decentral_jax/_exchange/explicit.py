@@ -36,13 +36,24 @@ def _typed_like(tree: PyTree, like: PyTree = None) -> PyTree:
     return jax.tree.map_with_path(typed, tree)
 
 
+def _needs_auto_axes(tree: PyTree) -> bool:
+    mesh = jax.sharding.get_abstract_mesh()
+    if not mesh.explicit_axes:
+        return False
+    # In a `shard_map` with Explicit axes left, JAX fails to sum over a `vmap` axis.
+    arrays = (x for x in jax.tree.leaves(tree) if isinstance(x, jax.Array))
+    return bool(mesh.manual_axes) or any(
+        any(jax.typeof(x).sharding.spec) for x in arrays
+    )
+
+
 def split_by_xla(fn: Callable[..., PyTree], like: PyTree, *args: Any) -> PyTree:
-    """Calls a function with Auto in place of Explicit axes, if there are any.
+    """Calls a function with Auto in place of Explicit axes, if these matter.
 
     Its results are split like `like`. Arguments need not be arrays.
     """
     mesh = jax.sharding.get_abstract_mesh()
-    if not mesh.explicit_axes:
+    if not _needs_auto_axes(args):
         return fn(*args)
     auto = mesh.update_axis_types(dict.fromkeys(mesh.explicit_axes, AxisType.Auto))
     with jax.sharding.use_abstract_mesh(auto):
@@ -81,7 +92,7 @@ def for_any_axes(
     """Constructs a transformation whose `update` runs by `split_by_xla`."""
 
     def update_fn(updates, state, params=None, **extra_args):
-        if jax.sharding.get_abstract_mesh().explicit_axes:
+        if _needs_auto_axes((updates, state, params, extra_args)):
             extra_args = {
                 name: _on_present_mesh(x, updates) if callable(x) else x
                 for name, x in extra_args.items()

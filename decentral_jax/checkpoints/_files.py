@@ -137,10 +137,14 @@ def delete(folder: Path) -> None:
     finds what an interrupted one left. Mounted buckets cannot rename a folder for that.
     """
     try:
-        (folder / DELETED).touch()
+        if folder.is_symlink():
+            raise OSError("it is a link")
+        if folder.exists():  # The last deletion may have found it marked.
+            (folder / DELETED).touch()
         for path in list(folder.parent.iterdir()):
             # Earlier releases renamed the folder. Other names belong to the user.
-            if rank(Path(path.name.removesuffix(DELETED)))[0] < 0:
+            step, _ = rank(Path(path.name.removesuffix(DELETED)))
+            if step < 0 or path.is_symlink():
                 continue
             if path.name.endswith(DELETED) or (path / DELETED).is_file():
                 (path / DIGESTS).unlink(missing_ok=True)

@@ -226,6 +226,7 @@ class Follower:
         """Averages a part, unless that has been done with the same bytes."""
         _, mean, added = self._mean_of(weights)
         if added.get(part) != bodies:
+            added.pop(part, None)  # which is about to be overwritten
             yield Compute(lambda: mean.add(part, bodies))
             added[part] = bodies
 

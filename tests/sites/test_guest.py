@@ -62,5 +62,10 @@ def test_bad_arguments_are_refused_before_training(tmp_path):
         dj.sites.trainers.tunix(tmp_path)
     with pytest.raises(TypeError, match="quorom"):
         dj.sites.trainers.tunix(tmp_path, period=2, quorom=2)
+    for step in 5, 6:
+        with pytest.raises(ValueError, match="would end the run at once"):
+            Guest(jnp.ones(1), tmp_path, step, 5, OPTIONS)
+    with Guest(jnp.ones(1), tmp_path, 0, 5, OPTIONS) as guest:
+        assert guest.step == 0
     with pytest.raises(ValueError, match="pass num_steps"):
         Guest(jnp.ones(1), tmp_path, 0, None, OPTIONS)

@@ -182,6 +182,15 @@ def test_a_function_of_the_parameters_keeps_its_axes():
     close(workers.gather(workers.spmd(step)(params))[0], -0.1 * INITIAL["rows"])
 
 
+def test_under_vmap_an_optimizer_may_read_arrays_that_were_made_under_the_mesh():
+    with jax.set_mesh(jax.make_mesh((8,), ("data",))):
+        rates = jnp.array([0.5, 0.25])
+        optimizer = optax.sgd(lambda step: rates[step])
+        tx = dj.accumulate(optimizer, 1)
+        step = jax.vmap(lambda x: tx.update(x, tx.init(x), x)[0], axis_name="workers")
+        close(jax.jit(step)(jnp.ones((4, 2))), -0.5)
+
+
 def test_a_set_mesh_that_becomes_auto_is_reported(caplog):
     mesh = jax.make_mesh((8,), ("workers",))
     dj.Workers(mesh)

@@ -49,8 +49,13 @@ class Guest(Site):
                 "the trainer does not know its number of steps, at which all sites "
                 "must end: pass num_steps."
             )
-        super().__init__(params, store, step=step, **options)
         self._last_step = options["num_steps"]
+        if step > self._last_step:
+            raise _too_many_steps(step, self._last_step)
+        super().__init__(params, store, step=step, **options)
+        if step == self._last_step > self._common_step:
+            self.close()
+            raise _too_many_steps(step, self._last_step)
         self.own = self.params
         self.common = self.params
         self.has_ended = False
@@ -77,16 +82,33 @@ class Guest(Site):
 
     def end(self) -> None:
         """Exchanges the last steps, and leaves the run."""
-        if not self.has_ended:
-            self.common = self.finish(self.own)
-            self.has_ended = True
-            self.close()
+        if self.has_ended:
+            return
+        self.common = self.finish(self.own)
+        self.has_ended = True
+        self.close()
+        if self.step < self._last_step:
+            logger.warning(
+                "the trainer has stopped at step %d of the run's %d: other sites may "
+                "end with a later model, and its last checkpoint may have an earlier "
+                "one. python -m decentral_jax.sites --export writes the run's last one",
+                self.step,
+                self._last_step,
+            )
 
     def _receive(self, params: PyTree) -> PyTree:
         # Only here is no exchange under way, for which `self.params` would wait.
         params = super()._receive(params)
         self.common = self.params
         return params
+
+
+def _too_many_steps(step: int, last_step: int) -> ValueError:
+    return ValueError(
+        f"the trainer has already taken {step} steps, and would end the run at once "
+        f"for all sites, since that has {last_step}: start with a new optimizer, or "
+        "count the earlier steps in num_steps, at a new address."
+    )
 
 
 def trained_kind(model: Any) -> type:

@@ -33,6 +33,7 @@ class _Hooks:
         self._options = options
         self._guest: Guest | None = None
         self._holds_own = False  # whether the model has the site's own parameters
+        self._has_trained = False
 
     def _pass_on(self, name: str, *arguments: Any) -> None:
         if self._others is not None:
@@ -45,6 +46,13 @@ class _Hooks:
         params = nnx.state(trainer.model, trained_kind(trainer.model))
         step, last = trainer.train_steps, trainer.config.max_steps
         if self._guest is None:
+            agrees = last is not None and self._options.get("num_steps", last) == last
+            if not agrees or trainer.is_managed_externally:
+                raise ValueError(
+                    "the trainer must stop at the run's last step, got "
+                    f"max_steps={last}: set max_steps in its config, leave out "
+                    "num_steps, and do not manage it externally."
+                )
             self._guest = Guest(params, self._store, step, last, self._options)
         elif self._holds_own:
             self._guest.after_step(params, step, loss)
@@ -58,6 +66,11 @@ class _Hooks:
         return guest
 
     def on_train_start(self, trainer: Any) -> None:
+        if self._has_trained:
+            raise RuntimeError(
+                "these hooks have left their run, so nothing would be trained: pass "
+                "all data to one call of train, or create new hooks."
+            )
         self._show_common(trainer)
         self._pass_on("on_train_start", trainer)
 
@@ -84,4 +97,5 @@ class _Hooks:
     def on_train_end(self, trainer: Any) -> None:
         self._show_common(trainer).end()  # The data may have ended before the run.
         self._show_common(trainer)
+        self._has_trained = True
         self._pass_on("on_train_end", trainer)

@@ -39,13 +39,16 @@ class Report(keras.callbacks.Callback):
 
 callbacks = [keras.callbacks.ModelCheckpoint(path, save_weights_only=True), Report()]
 if given.store:
-    callbacks.insert(0, dj.sites.trainers.keras(given.store, **common.SITE))
+    site = dj.sites.trainers.keras(given.store, num_steps=given.steps, **common.SITE)
+    callbacks.insert(0, site)
 rows, test = common.tokens(given.seed, 8 * common.EVERY), common.tokens(9, 8)
 say("started")
 model.fit(
     rows[:, :-1],
     rows[:, 1:],
     batch_size=8,
+    # For the second site, the data run out in each epoch, as if of unknown length.
+    steps_per_epoch=common.EVERY + 1 if given.seed else None,
     epochs=given.steps // common.EVERY,
     initial_epoch=int(model.optimizer.iterations) // common.EVERY,
     validation_data=(test[:, :-1], test[:, 1:]),
