@@ -136,9 +136,10 @@ def delete(folder: Path) -> None:
     Marks it first, so that it is never half a checkpoint, and so that the next deletion
     finds what an interrupted one left. Mounted buckets cannot rename a folder for that.
     """
+    if folder.is_symlink():
+        logger.warning("superseded checkpoint %s is a link, and stays", folder)
+        return
     try:
-        if folder.is_symlink():
-            raise OSError("it is a link")
         if folder.exists():  # The last deletion may have found it marked.
             (folder / DELETED).touch()
         for path in list(folder.parent.iterdir()):
