@@ -198,7 +198,8 @@ def _divided(name: str, batch: PyTree, layout: Layout) -> PyTree:
 
     Outside a traced function, only the types of the parts are needed.
     """
-    shape, workers = layout.shape, math.prod(layout.shape)
+    shape = layout.shape
+    workers = math.prod(shape)
 
     def divided(path, x):
         place = name + jax.tree_util.keystr(path)

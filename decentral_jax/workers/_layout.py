@@ -139,12 +139,17 @@ class Layout:
 
     def of_examples(self, batch: jax.Array) -> Sharding:
         """Returns the sharding of a batch `[examples, ...]` of all workers."""
+        if not self.is_explicit:
+            return self._of_examples_for_xla
+        first, *others = present_spec(batch, 0, self.inner) or (None,)
+        return self.split((*filter(None, self.spec), *names_in(first)), *others)
+
+    @functools.cached_property
+    def _of_examples_for_xla(self) -> Sharding:
+        """The same for every batch, since XLA splits it along inner Auto axes."""
         if self.in_one_map:
             return self.replicated
-        # XLA splits along Auto axes as it sees fit.
-        spec = present_spec(batch, 0, self.inner) if self.is_explicit else ()
-        first, *others = spec or (None,)
-        return self.split((*filter(None, self.spec), *names_in(first)), *others)
+        return self.split(tuple(filter(None, self.spec)))
 
     def split(self, *entries: Any) -> NamedSharding:
         """Returns the sharding with these entries of a partition spec."""
@@ -271,7 +276,11 @@ class Layout:
 
 
 def with_auto_axes(mesh: Mesh) -> Mesh:
-    """Returns the same mesh, in which XLA may choose how to split arrays."""
+    """Returns the same mesh, in which XLA may choose how to split arrays.
+
+    In the meshes that `jax.make_mesh` returns, the types of arrays say how they are
+    split, which only a step that is written for such types can keep to.
+    """
     types = (AxisType.Auto,) * len(mesh.axis_names)
     return Mesh(mesh.devices, mesh.axis_names, axis_types=types)
 
