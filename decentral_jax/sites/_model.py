@@ -36,16 +36,22 @@ def _average(
 class Mean:
     """The mean of a round's changes, on the disk; see `_log.Mean`."""
 
-    def __init__(self, weights: Sequence[float], layout: Layout, params: np.ndarray):
+    def __init__(
+        self,
+        weights: Sequence[float],
+        layout: Layout,
+        params: np.ndarray,
+        file: Scratch,
+    ):
         self._weights = weights
         self._parts = layout.parts
         self._params = params
         # Both by the numbers of the pieces.
-        self._entries = Scratch()
+        self.file = file
         self.sums = np.zeros((len(layout.pieces), 3))  # of `_pieces.sums`
 
     def __getitem__(self, piece: Piece) -> np.ndarray:
-        return np.frombuffer(self._entries[piece.number], FLOAT)
+        return np.frombuffer(self.file[piece.number], FLOAT)
 
     def add(self, part: int, bodies: Sequence[Body]) -> None:
         self._keep(part, _average(self._weights, self._parts[part], bodies))
@@ -56,7 +62,7 @@ class Mean:
 
     def _keep(self, part: int, means: Iterable[np.ndarray]) -> None:
         for piece, mean in zip(self._parts[part], means, strict=True):
-            self._entries[piece.number] = mean.data
+            self.file[piece.number] = mean.data
             self.sums[piece.number] = _pieces.sums(mean, self._params[piece.entries])
 
 
@@ -78,6 +84,17 @@ class CommonModel:
         self._params = np.zeros(self.layout.size, FLOAT)
         # `np.zeros` would leave it to the first outer step to get the memory.
         self._momentum = np.full(self.layout.size, 0, FLOAT)
+        self._spare_file: Scratch | None = self.filled_file()  # for the next mean
+
+    def filled_file(self) -> Scratch:
+        """Returns a file of zeros, by the numbers of the pieces.
+
+        A disk that is too small shows now, and no exchange waits for the file to grow.
+        """
+        file = Scratch()
+        for piece in self.layout.pieces:
+            file[piece.number] = bytes(FLOAT.itemsize * piece.size)
+        return file
 
     def leaf(self, number: int) -> np.ndarray:
         """Returns a copy of a leaf, with its own shape and dtype."""
@@ -124,9 +141,12 @@ class CommonModel:
         return b"".join(x.astype(jnp.bfloat16).tobytes() for x in means)
 
     def new_mean(self, weights: Sequence[float]) -> Mean:
-        return Mean(weights, self.layout, self._params)
+        # A mean that was given up may still be written to, and keeps its file.
+        file, self._spare_file = self._spare_file or Scratch(), None
+        return Mean(weights, self.layout, self._params, file)
 
     def apply(self, changes: Sequence[Change], mean: Mean, step: int) -> None:
+        self._spare_file = mean.file
         if not any(change.weight for change in changes):
             return
         if self._settings["outer"] == "average":

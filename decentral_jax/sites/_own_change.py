@@ -6,7 +6,6 @@ from decentral_jax.sites import _pieces
 from decentral_jax.sites._layout import Piece
 from decentral_jax.sites._model import CommonModel
 from decentral_jax.sites._pieces import FLOAT
-from decentral_jax.sites._scratch import Scratch
 
 # The share of the steps during an exchange that is added to its result. They partly
 # repeat what the exchange brings: keeping all or none costs more loss.
@@ -19,13 +18,9 @@ class OwnChange:
     def __init__(self, model: CommonModel):
         self._model = model
         # All by the numbers of the pieces.
-        self._sent = Scratch()  # the parameters
-        self._residuals = Scratch()
-        self._next_residuals = Scratch()
-        # A disk that is too small shows now, and the first exchanges need not wait.
-        for piece in model.layout.pieces:
-            for file in self._sent, self._residuals, self._next_residuals:
-                file[piece.number] = bytes(FLOAT.itemsize * piece.size)
+        self._sent = model.filled_file()  # the parameters
+        self._residuals = model.filled_file()
+        self._next_residuals = model.filled_file()
 
     def set_leaf(self, number: int, leaf: np.ndarray) -> None:
         """Notes a leaf of the parameters to send."""
