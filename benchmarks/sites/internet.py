@@ -25,10 +25,18 @@ TUNSETIFF, TUNSETOFFLOAD = 0x400454CA, 0x400454D0
 TAP_FLAGS, OFFLOADS = 0x0002 | 0x1000 | 0x4000, 0x01 | 0x02
 # Seconds between two looks for frames. To wake up for each one takes a third of a core.
 TICK = 0.002
+# Packets that TCP hands over as one frame, at least. The links count each packet, but
+# the cores work per frame, and with Linux's 2, the network alone keeps one core busy.
+PACKETS_PER_FRAME = 16
 
 
 def _run(line: str, check: bool = True) -> None:
     subprocess.run(line.split(), check=check, capture_output=not check)
+
+
+def _send_large_frames(namespace: str) -> None:
+    setting = f"net.ipv4.tcp_min_tso_segs={PACKETS_PER_FRAME}"
+    _run(f"ip netns exec {namespace} sysctl -qw {setting}")
 
 
 def limit_sites(hosts: Hosts, megabits: float, queue: str = QUEUE) -> None:
@@ -37,6 +45,7 @@ def limit_sites(hosts: Hosts, megabits: float, queue: str = QUEUE) -> None:
     store = hosts.number - 1
     _run(f"tc -n {hosts.name(store)} qdisc del dev eth0 root")
     _run(f"tc qdisc del dev djxv{store} root")
+    _send_large_frames(hosts.name(store))
 
 
 @contextlib.contextmanager
@@ -64,6 +73,7 @@ def behind_router(hosts: Hosts, i: int, *, one_to_one: bool) -> Iterator[list[st
         _run(f"ip netns exec {router} sysctl -qw net.ipv4.ip_forward=1")
         _run(f"ip -n {name} addr add {inner}/24 dev eth0")
         _run(f"ip -n {name} link set eth0 up")
+        _send_large_frames(name)
         route = f"default via 192.168.213.1 congctl {CONGESTION_CONTROL}"
         _run(f"ip -n {name} route add {route}")
         table = f"table ip nat {{\n{rules}}}\n".encode()

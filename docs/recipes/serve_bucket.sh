@@ -60,7 +60,7 @@ until (: <>"/dev/tcp/127.0.0.1/$((port + 4))") 2>/dev/null && has_bucket; do
   sleep 0.3
 done
 
-socat "TCP-LISTEN:$port,bind=${LISTEN:-0.0.0.0},fork,reuseaddr,nodelay,backlog=256" \
+socat -b 262144 "TCP-LISTEN:$port,bind=${LISTEN:-0.0.0.0},fork,reuseaddr,nodelay,backlog=256" \
   "TCP:127.0.0.1:$((port + 4)),nodelay" &
 echo "ready: copy $folder/site to each site, and run there: source site/bucket.env"
 wait -n
