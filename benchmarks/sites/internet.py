@@ -87,13 +87,14 @@ def behind_router(hosts: Hosts, i: int, *, one_to_one: bool) -> Iterator[list[st
 def delayed(hosts: Hosts, i: int, round_trip_ms: float) -> Iterator[None]:
     """Delays all packets from and to host i, without the kernel's netem."""
     with contextlib.ExitStack() as stack:
-        _run("ip link add djxfar up type bridge")
-        stack.callback(_run, "ip link del djxfar")
+        far = f"djxfar{i}"
+        _run(f"ip link add {far} up type bridge")
+        stack.callback(_run, f"ip link del {far}")
         ends = [
             stack.enter_context(_tap(name, bridge))
-            for name, bridge in (("djxta", "djxfar"), ("djxtb", BRIDGE))
+            for name, bridge in ((f"djxta{i}", far), (f"djxtb{i}", BRIDGE))
         ]
-        _run(f"ip link set djxv{i} master djxfar")
+        _run(f"ip link set djxv{i} master {far}")
         is_over = threading.Event()
         arguments = ends, round_trip_ms / 2000, is_over
         thread = threading.Thread(target=_forward, args=arguments)

@@ -15,7 +15,6 @@ import itertools
 import json
 import logging
 import os
-import re
 import subprocess
 import sys
 import tempfile
@@ -32,22 +31,10 @@ from benchmarks.network.namespaces import Hosts
 from benchmarks.sites import internet
 from benchmarks.sites.bucket import Bucket
 from benchmarks.support import command
+from benchmarks.support.real_size import QUEUE, SHAPES, memory
 from benchmarks.support.timing import machine
 
-# How long packets may wait for a link. With the default delay, plain TCP then gets 47
-# of the 50 Mbit/s, and with a switch's 20 ms, only 30.
-QUEUE = "150ms"
-SITES, WIDTH = 4, 768
-_DENSE = [(WIDTH, 3 * WIDTH), (WIDTH, WIDTH), (WIDTH, 4 * WIDTH), (4 * WIDTH, WIDTH)]
-_LAYER = [*_DENSE, *(shape[1:] for shape in _DENSE), *4 * [(WIDTH,)]]
-SHAPES = [(50_257, WIDTH), (1024, WIDTH), *6 * _LAYER, (WIDTH,), (WIDTH,)]
-
-
-def memory(field: str) -> int:
-    """Returns bytes of this process: VmRSS at present, or VmHWM at most."""
-    found = re.search(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())
-    assert found
-    return 1024 * int(found[1])
+SITES = 4
 
 
 def train(rounds: int, period: int, step_seconds: float) -> dict[str, Any]:

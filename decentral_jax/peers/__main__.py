@@ -9,8 +9,6 @@ with which the peers of a job encrypt their messages.
 """
 
 import argparse
-import contextlib
-import logging
 import secrets
 import sys
 import time
@@ -19,126 +17,12 @@ from typing import Any
 
 import networkx as nx
 
-from decentral_jax._core import bounded_json
 from decentral_jax._core.version import __version__
 from decentral_jax._core.wording import printable
-from decentral_jax.peers._key import key_pair, protect_client
-from decentral_jax.peers._messages import MAX_STATE_BYTES
-from decentral_jax.peers._relays import identity
 from decentral_jax.processes._environment import KEY, PEERS, peer_addresses
 
-logger = logging.getLogger(__package__)
-
 INTERVAL = 1.0  # seconds
-
-
-class Observer:
-    """Asks peers for their states. Some addresses are enough to find the others."""
-
-    def __init__(self, addresses: Iterable[str]):
-        import zmq  # pyright: ignore[reportMissingImports]
-
-        self._key = key_pair()
-        self._zmq, self._context = zmq, zmq.Context()
-        self._context.setsockopt(zmq.LINGER, 0)
-        self._context.setsockopt(zmq.IPV6, True)  # and IPv4
-        # Encryption adds a few bytes.
-        self._context.setsockopt(zmq.MAXMSGSIZE, MAX_STATE_BYTES + 64)
-        self._sockets: dict[str, Any] = {}
-        self._seen: set[int] = set()
-        self._has_warned = False
-        for address in addresses:
-            self._add(address)
-
-    def _add(self, address: str) -> None:
-        """Connects to a peer."""
-        self._sockets[address] = socket = self._context.socket(self._zmq.DEALER)
-        protect_client(socket, self._key)
-        # Keep one question for a peer that does not answer.
-        socket.setsockopt(self._zmq.SNDHWM, 1)
-        if "@" in address:
-            socket.identity = identity(secrets.randbits(31), address).encode()
-        socket.connect(f"tcp://{address.rpartition('@')[2]}")
-
-    def states(self, seconds: float = INTERVAL) -> dict[int, dict[str, Any] | None]:
-        """Asks all peers at the same time, and waits for some seconds at most.
-
-        Returns the state of each peer by its number, or None if it does not answer.
-        Peers that have ended remain.
-        """
-        limit = time.monotonic() + seconds
-        poller, left = self._zmq.Poller(), set()
-
-        def ask(address):
-            socket = self._sockets[address]
-            with contextlib.suppress(self._zmq.Again):
-                socket.send(b'"state"', self._zmq.NOBLOCK)
-            poller.register(socket, self._zmq.POLLIN)
-            left.add(socket)
-
-        for address in self._sockets:
-            ask(address)
-        states: dict[int, dict[str, Any] | None] = dict.fromkeys(self._seen)
-        # An answer to the last question may arrive first: take all that are there.
-        while ready := poller.poll(
-            max(0, 1000 * (limit - time.monotonic())) if left else 0
-        ):
-            for socket, _ in ready:
-                left.discard(socket)
-                if (state := self._receive(socket)) is None:
-                    continue
-                states[state["peer"]] = state
-                for number, neighbor in state["neighbors"].items():
-                    states.setdefault(int(number), None)
-                    if neighbor["address"] not in self._sockets:
-                        try:
-                            self._add(neighbor["address"])
-                            ask(neighbor["address"])
-                        except (self._zmq.ZMQError, UnicodeError) as error:
-                            self._warn(f"peer {number} cannot be asked: {error}")
-        self._seen |= states.keys()
-        return dict(sorted(states.items()))
-
-    def _receive(self, socket: Any) -> dict[str, Any] | None:
-        """Receives the state of a peer. Returns None for anything else."""
-        try:
-            return _read_state(socket.recv())
-        except (
-            ValueError,
-            TypeError,
-            KeyError,
-            AttributeError,
-            OverflowError,
-        ) as error:
-            self._warn(f"ignoring an answer that is not the state of a peer: {error}")
-            return None
-
-    def _warn(self, text: str) -> None:
-        """Logs the first problem. The same one would otherwise appear every second."""
-        if not self._has_warned:
-            self._has_warned = True
-            logger.warning("%s", printable(text[:200]))
-
-
-def _read_state(message: bytes) -> dict[str, Any]:
-    """Returns the state in a message, with numbers wherever the table shows numbers."""
-    state = bounded_json.loads(message, MAX_STATE_BYTES)
-    neighbors = {
-        str(int(number)): {
-            "address": str(neighbor["address"]),
-            "connected": bool(neighbor["connected"]),
-            "step": None if neighbor["step"] is None else int(neighbor["step"]),
-        }
-        for number, neighbor in state["neighbors"].items()
-    }
-    return {
-        "peer": int(state["peer"]),
-        # The table divides these two, so they must be in the range of floats.
-        "step": int(float(state["step"])),
-        "received": int(float(state["received"])),
-        "metrics": {name: float(value) for name, value in state["metrics"].items()},
-        "neighbors": neighbors,
-    }
+FIRST_INTERVAL = 5.0  # at most, in which it connects to all peers
 
 
 def table(
@@ -219,26 +103,41 @@ def main(arguments: Sequence[str] | None = None) -> None:
         print(secrets.token_hex(32))
         return
     try:
-        addresses = peer_addresses(options.addresses or None)
+        # As in the variable, a list may also be separated by commas.
+        given = [x for text in options.addresses for x in text.split(",") if x.strip()]
+        addresses = peer_addresses(given if options.addresses else None)
     except ValueError as error:
         parser.exit(2, f"{error}\n")
     if not addresses:
         parser.error(f"pass the address of a peer, or set {PEERS}")
     try:
         from rich.console import Console
-        from rich.live import Live
-    except ModuleNotFoundError:
-        parser.error("the table needs rich: pip install rich")
+
+        from decentral_jax.peers._observer import Observer
+    except ImportError:
+        parser.error(
+            'the table needs pyzmq and rich: pip install "decentral_jax[peers]"'
+        )
     try:
         console, observer = Console(), Observer(addresses)
     except ValueError as error:
         parser.exit(2, f"{error}\n")
-    states, asked = observer.states(), time.monotonic()
+    with observer:
+        _show(observer, console, parser)
+
+
+def _show(observer: Any, console: Any, parser: argparse.ArgumentParser) -> None:
+    """Prints the table, and in a terminal keeps it up to date."""
+    from rich.live import Live
+
+    states = observer.states(FIRST_INTERVAL)
+    asked = time.monotonic()
     if not states:
+        addresses = printable(", ".join(observer.addresses))
         parser.exit(
             1,
-            f"no peer answers at {', '.join(addresses)}; those with a {KEY} answer "
-            "only if it is the same here\n",
+            f"no peer answers at {addresses}; peers answer only if {KEY} and the "
+            "version of decentral_jax are the same here\n",
         )
     if not console.is_terminal:
         console.print(table(states, {}, 1.0))
@@ -246,8 +145,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     with Live(table(states, {}, 1.0), console=console) as live:
         while True:
             time.sleep(INTERVAL)
-            before, since = states, asked
-            states, asked = observer.states(), time.monotonic()
+            before = states
+            since = asked
+            states = observer.states(INTERVAL)
+            asked = time.monotonic()
             live.update(table(states, before, asked - since))
 
 

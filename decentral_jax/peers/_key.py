@@ -1,7 +1,9 @@
-"""Encryption: only peers with the key of a job exchange models, and can read them.
+"""Who may connect: only peers with the key of a job, if there is one.
 
 CURVE of ZeroMQ encrypts each connection with keys of its own, and checks on both sides
-that the other one has the key of the job.
+that the other one has the key of the job. Without a key, a newcomer must at least say
+that it is a peer. That is no secret, but keeps other programs out: ZeroMQ would buffer
+their messages whole, however many frames these have.
 """
 
 import os
@@ -12,6 +14,7 @@ from typing import Any
 from decentral_jax.processes._environment import KEY
 
 KeyPair = tuple[bytes, bytes]  # public and secret, as ZeroMQ writes them
+GREETING = b"decentral_jax peer"  # in place of a key
 
 
 def key_pair() -> KeyPair | None:
@@ -36,31 +39,38 @@ def key_pair() -> KeyPair | None:
 
 def protect_client(socket: Any, key: KeyPair | None) -> None:
     """Lets a socket only reach peers with the same key. Call it before `connect`."""
-    if key is not None:
+    if key is None:
+        socket.plain_username = GREETING
+        socket.plain_password = GREETING
+    else:
         socket.curve_publickey, socket.curve_secretkey = key
         socket.curve_serverkey = key[0]
 
 
-def protect_server(socket: Any, key: KeyPair | None) -> dict[Any, Callable[[], None]]:
+def protect_server(socket: Any, key: KeyPair | None) -> tuple[Any, Callable[[], None]]:
     """Lets a socket only answer those with the same key. Call it before `bind`.
 
-    Returns the socket on which ZeroMQ asks about each newcomer, if there is a key, and
-    what answers. Until then, the newcomer waits.
+    Returns the socket on which ZeroMQ asks about each newcomer, and what answers. Until
+    then, the newcomer waits.
     """
-    if key is None:
-        return {}
     import zmq  # pyright: ignore[reportMissingImports]
     from zmq.utils import z85  # pyright: ignore[reportMissingImports]
 
     door = socket.context.socket(zmq.REP)
     door.bind("inproc://zeromq.zap.01")
+    expected = GREETING if key is None else z85.decode(key[0])
 
-    def admit():
-        version, number, *_, public = door.recv_multipart()
-        code = b"200" if z85.encode(public) == key[0] else b"400"
+    def admit() -> None:
+        version, number, *_, credential = door.recv_multipart()
+        code = b"200" if credential == expected else b"400"
         door.send_multipart([version, number, code, b"", b"", b""])
 
-    socket.curve_server, (_, socket.curve_secretkey) = True, key
+    if key is None:
+        socket.plain_server = True
+    else:
+        socket.curve_server = True
+        socket.curve_secretkey = key[1]
     # Otherwise, ZeroMQ would admit everybody while nobody answers.
-    socket.zap_domain, socket.zap_enforce_domain = b"peers", True
-    return {door: admit}
+    socket.zap_domain = b"peers"
+    socket.zap_enforce_domain = True
+    return door, admit

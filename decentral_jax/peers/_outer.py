@@ -1,101 +1,161 @@
-"""Models of peers that take local steps, and then an outer step toward the average."""
+"""The outer optimizer of a peer, with its state."""
 
 import logging
-from collections.abc import Mapping
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
-from decentral_jax._core.checks import check_optimizer
-from decentral_jax._core.numbers import cast_like, wide, wide_copy
-from decentral_jax.peers._models import Models
-from decentral_jax.peers._offers import Arrays
+from decentral_jax._core.numbers import cast_like, wide_copy
+from decentral_jax.peers._models import array_types, name_of
+from decentral_jax.peers._rule import OuterState, Rule, is_finite
+from decentral_jax.peers._transfers import Arrays, Layout
 
 logger = logging.getLogger(__name__)
 
 # Two arrays of at least so many entries look unrelated below this cosine of their
 # angle. It is three standard deviations of the cosine of independent random ones.
-LEAST_ENTRIES, LEAST_COSINE = 1000, 0.1
+LEAST_ENTRIES = 1000
+LEAST_COSINE = 0.1
+# The states of optax that count the steps of a schedule. One has no public name.
+SCHEDULE_STATES = (
+    optax.ScaleByScheduleState,
+    type(optax.schedules.WrappedSchedule(optax.constant_schedule(0.0)).init()),
+)
 
 
-class OuterModels(Models):
-    """Models that `mix` by a step of an outer optimizer, as in DiLoCo.
+class Outer:
+    """Turns local steps into a model to offer, and a mean into the next common model.
 
-    They are exchanged in at least float32, because outer steps may be small.
+    Models are exchanged in at least float32, because outer steps may be small.
+
+    Attributes:
+      state: None if the model at which the local steps began is unknown. The next mean
+        then replaces the common model, instead of moving it.
     """
 
-    def __init__(
-        self, params: optax.Params, *options: Any, outer: optax.GradientTransformation
-    ):
-        check_optimizer("outer", outer)
-        self._outer, self._given = outer, jax.eval_shape(lambda: params)
+    def __init__(self, params: optax.Params, rule: Rule):
+        assert rule.outer is not None
+        self._optimizer = rule.outer
+        self._given = jax.eval_shape(lambda: params)
         start = jax.tree.map(wide_copy, params)
-        super().__init__(start, *options)
-        # The model at which the local steps begin, and the state of the optimizer.
-        self._state: tuple[optax.Params, optax.OptState] | None
-        self._state = start, outer.init(start)
-        self._is_initial = True  # whether that model is still the one given here
-        # Compile the methods once per object.
-        self._advance, self._offered = jax.jit(self._step), jax.jit(self._displaced)
+        self.state: OuterState | None = start, self._optimizer.init(start)
+        self.is_initial = True  # whether the state is still this one
+        self._like = jax.eval_shape(lambda: self.state)
+        # Compile the functions once per object.
+        self._advance = jax.jit(rule.advance)
+        self._displaced = jax.jit(
+            lambda params, start: (
+                rule.displaced(params, start, jax.tree.leaves(self._given)),
+                is_finite(params),
+            )
+        )
 
-    def begin_anew(self) -> None:
-        """Lets the next average replace the model, instead of moving it."""
-        self._state = None
+    @property
+    def has_momentum(self) -> bool:
+        """Whether the optimizer's state has arrays like the parameters."""
+        start, optimizer_state = self._like
+        types = set(array_types(jax.tree.leaves(start)))
+        return not types.isdisjoint(array_types(_plain(optimizer_state)))
 
-    def pack(self, params: optax.Params) -> Arrays:
-        """Copies what local steps have led to."""
-        leaves = self.leaves(params)
-        if self._state is not None:
-            starts = jax.tree.leaves(self._state[0])
-            if self._is_initial:
-                _warn_if_unrelated(leaves, starts)
-            leaves = self._offered(leaves, starts)
-        return super().pack(leaves)
+    def with_handover(self, layout: Layout) -> Layout:
+        """Adds the arrays of `handover` to a layout."""
+        types = array_types(_plain(self._like))
+        return layout._replace(handover_name=name_of(types), handover=types)
 
-    def take_over(
-        self, neighbor: int, own: Arrays, weights: Mapping[int, float]
-    ) -> optax.Params:
-        """Returns the last model of a neighbor, and begins anew with it."""
-        self.begin_anew()
-        return super().take_over(neighbor, own, weights)
+    def offered(self, leaves: list[jax.Array]) -> tuple[list[jax.Array], bool]:
+        """Returns what local steps have led to, and whether they stayed finite."""
+        if self.state is None:
+            return leaves, True
+        starts = jax.tree.leaves(self.state[0])
+        if self.is_initial:
+            _warn_if_unrelated(leaves, starts)
+        displaced, is_sound = self._displaced(leaves, starts)
+        return displaced, bool(is_sound)
 
-    def mix(
-        self, own: Arrays, public: Arrays, weights: Mapping[int, float]
-    ) -> optax.Params:
-        """Returns the model after a step toward the average."""
-        mean = super().mix(own, public, weights)
-        if self._state is None:
-            start, state = mean, self._outer.init(mean)
+    def step_toward(self, mean: optax.Params, step: int) -> optax.Params:
+        """Returns the model for the local steps that follow the exchange of a step."""
+        if self.state is None:
+            self.state = mean, _at_step(self._optimizer.init(mean), step + 1)
         else:
-            start, state = self._advance(mean, *self._state)
-        self._state = start, state
-        self._is_initial = False
-        # A copy, because the caller may donate it.
-        return jax.tree.map(jnp.copy, cast_like(start, self._given))
+            self.state = self._advance(mean, self.state)
+        self.is_initial = False
+        return self.params()
 
-    def _step(
-        self, mean: optax.Params, start: optax.Params, state: optax.OptState
-    ) -> tuple[optax.Params, optax.OptState]:
-        """Returns the next model at which local steps begin, and the next state."""
-        moved = optax.tree.sub(start, mean)
-        change, state = self._outer.update(moved, state, start)
-        return optax.apply_updates(start, change), state
+    def params(self) -> optax.Params:
+        """Returns a copy of the common model, which the caller may donate."""
+        assert self.state
+        return jax.tree.map(jnp.copy, self.rounded(self.state[0]))
 
-    def _displaced(
-        self, leaves: list[jax.Array], starts: list[jax.Array]
-    ) -> list[jax.Array]:
-        """Moves a model as far as local steps have moved its rounded copy.
+    def rounded(self, model: optax.Params) -> optax.Params:
+        """Casts a model to the dtypes of the program's parameters."""
+        return cast_like(model, self._given)
 
-        If they have failed, it stays.
-        """
-        finite = jnp.all(jnp.array([jnp.isfinite(x).all() for x in leaves]))
-        rounded = cast_like(starts, jax.tree.leaves(self._given))
+    def handover(self) -> Arrays:
+        """Returns the state as arrays, for a peer that follows this one."""
         return [
-            jnp.where(finite, z - wide(y) + wide(x), z)
-            for x, y, z in zip(leaves, rounded, starts, strict=True)
+            jax.random.key_data(x) if _is_key(x) else x
+            for x in jax.tree.leaves(self.state)
         ]
+
+    def take_over(self, arrays: Arrays) -> None:
+        """Inverts `handover`. If the model is not finite, this peer keeps its own."""
+        likes, structure = jax.tree.flatten(self._like)
+        leaves = [
+            jax.random.wrap_key_data(x, dtype=like.dtype) if _is_key(like) else x
+            for x, like in zip(arrays, likes, strict=True)
+        ]
+        state = structure.unflatten(leaves)
+        if self.state is None or is_finite(state[0]):
+            self.restore(state)
+
+    def restore(self, state: Any) -> None:
+        """Replaces the state by a copy of another one, placed like the present one."""
+        likes, structure = jax.tree.flatten(self._like)
+        leaves = jax.tree.leaves(state)
+        shapes = [np.shape(x) for x in leaves]
+        if shapes != [x.shape for x in likes]:
+            raise ValueError(
+                f"outer_state must have the shapes {[x.shape for x in likes]}, got "
+                f"{shapes}: assign that of a peer with the same model and outer."
+            )
+        present = jax.tree.leaves(self.state) or likes
+
+        def placed(x, like, old):
+            x = x if _is_key(like) else np.asarray(x, like.dtype)
+            is_placed = isinstance(old, jax.Array) and old.committed
+            return jnp.copy(jax.device_put(x, old.sharding if is_placed else None))
+
+        self.state = structure.unflatten(map(placed, leaves, likes, present))
+        self.is_initial = False
+
+
+def _is_key(x: Any) -> bool:
+    return jnp.issubdtype(getattr(x, "dtype", float), jax.dtypes.prng_key)
+
+
+def _plain(like: Any) -> list[jax.ShapeDtypeStruct]:
+    """Returns the shapes and dtypes of leaves, with integers in place of PRNG keys."""
+    return [
+        jax.eval_shape(jax.random.key_data, x) if _is_key(x) else x
+        for x in jax.tree.leaves(like)
+    ]
+
+
+def _at_step(state: optax.OptState, step: int) -> optax.OptState:
+    """Moves the schedules in a new state of an optimizer to a step."""
+
+    def is_schedule(node: Any) -> bool:
+        return isinstance(node, SCHEDULE_STATES)
+
+    def moved(node: Any) -> Any:
+        if not is_schedule(node):
+            return node
+        return node._replace(count=jnp.full_like(node.count, step))
+
+    return jax.tree.map(moved, state, is_leaf=is_schedule)
 
 
 def _warn_if_unrelated(leaves: list[jax.Array], starts: list[jax.Array]) -> None:

@@ -1,14 +1,17 @@
 """A peer: trains its own model, and mixes it with those of its neighbors."""
 
 import functools
+import logging
+import math
 import operator
 import os
+import random
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import jax
 import jax.numpy as jnp
@@ -16,16 +19,20 @@ import optax
 
 from decentral_jax._core.checks import check_dtypes, check_interval
 from decentral_jax.compression import Codec
-from decentral_jax.peers._links import Links
-from decentral_jax.peers._messages import ANY, NONE
-from decentral_jax.peers._models import Models
-from decentral_jax.peers._offers import Arrays, Snapshot
-from decentral_jax.peers._outer import OuterModels
+from decentral_jax.peers import _last_model, _places, _warnings
+from decentral_jax.peers._last_model import Mean
+from decentral_jax.peers._models import Models, Packed, digest_of
+from decentral_jax.peers._outer import Outer
+from decentral_jax.peers._protocol import Adopt, Exchange, Mix, Patience, Protocol
 from decentral_jax.peers._records import Heard, Record
-from decentral_jax.peers._schedule import Pairs, Schedule
-from decentral_jax.peers._warnings import Warnings
+from decentral_jax.peers._rule import OuterState, Rule, graph_of, is_finite
+from decentral_jax.peers._schedule import Pairs, weight_factors
+from decentral_jax.peers._transfers import Arrays, Held, Snapshot
+from decentral_jax.peers._wire import Kind, Phase
 from decentral_jax.processes._environment import returns_too_late
 from decentral_jax.topology import AnyTopology
+
+logger = logging.getLogger(__name__)
 
 
 class Peer:
@@ -58,7 +65,7 @@ class Peer:
 
     .. math:: z_i \leftarrow z_i + \mathrm{outer}(z_i - \bar x_i), \qquad x_i = z_i.
 
-    A peer that adopts the model of a neighbor begins anew with it.
+    A peer that follows a neighbor adopts its :math:`z` and its optimizer's state.
 
     If `DECENTRAL_JAX_KEY` is set, messages are encrypted, and peers only answer others
     with the same key.
@@ -71,12 +78,12 @@ class Peer:
       addresses: Host and port of each peer, such as "127.0.0.1:7000", by default those
         in `DECENTRAL_JAX_PEERS`.
       bind: Host and port to listen on, if they differ from this peer's address. With
-        `join`, "" is for a peer behind a router: it does not listen, and those that
-        others reach pass on its messages, which they could read.
+        `join`, "" opens no port.
       staleness: How many steps a neighbor's model may be older than this peer's. None
         never waits, and takes the last model that arrived.
-      timeout: Seconds to wait for a connected neighbor, or as long as this peer has
-        computed, if that is longer; again only after it has sent another model.
+      timeout: Seconds to wait for a connected neighbor that is silent, or as long as
+        this peer has computed, if that is longer; again only after it has been heard
+        of. The time in which a model is on its way does not count.
       meet: Seconds to wait for all neighbors at the start.
       record: Folder in which to record `trace`, a new one for each run.
       compressor: A codec of `dj.compression`. Strong compression requires slower
@@ -84,15 +91,18 @@ class Peer:
       join: Address of any running peer, or several, instead of `topology`, `index`, and
         `addresses`. Peers then find the others, and average in pairs, which change in
         each step. They may come and go at any time, and need `DECENTRAL_JAX_KEY`. The
-        first peer listens on this address itself, and the others on any port.
+        first peer listens on this address itself. The others take its port if they can.
       outer: Optax optimizer for the step toward the average, such as `optax.sgd(0.7,
         momentum=0.6, nesterov=True)`. None adopts the average. With a `compressor`,
         momentum requires slower mixing.
       radius: Distance to which differences between models are clipped, so that a
         neighbor far away does little harm; see `dj.clipped_gossip`.
+      announce: With `join`, host and port at which others reach this peer, if a router
+        maps them to another port. By default, it learns its address from the others.
 
     Attributes:
       index: Number of this peer. With `join`, it is random, also when a peer returns.
+      address: Host and port at which others reach it, as far as it knows.
       params: The model to start from: that of the neighbors, if they already train.
       step: Number of steps that this peer, or the one it follows, has begun. Assign it
         before the first `start` to continue from a checkpoint.
@@ -103,8 +113,8 @@ class Peer:
     Raises:
       ImportError: If pyzmq, the extra `peers`, is not installed.
       ValueError: If the number or the addresses of the peers do not fit the topology,
-        a neighbor trains a different model, `record` is set with arguments that
-        `replay` does not know, or `join` with some that need a fixed list of peers.
+        a neighbor trains a different model, or `join` is set with arguments that need
+        a fixed list of peers.
 
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp, optax
@@ -143,150 +153,82 @@ class Peer:
         join: str | Sequence[str] | None = None,
         outer: optax.GradientTransformation | None = None,
         radius: float | None = None,
+        announce: str | None = None,
     ):
         check_dtypes("params", params, jnp.floating)
         for name, seconds in (("timeout", timeout), ("meet", meet)):
             check_interval(name, seconds, 0, threading.TIMEOUT_MAX)
-        unknown = compressor, outer, radius
-        if record is not None and any(each is not None for each in unknown):
-            raise ValueError(
-                "record must be None with a compressor, outer, or radius: dj.peers."
-                "replay knows only whole models, and one update between two exchanges."
-            )
-        fixed = topology, index, addresses, compressor
+        self._timeout = timeout
+        for_lists = topology, index, addresses, compressor
         if join is None:
-            self._schedule = Schedule(topology, staleness)
-        elif staleness != 0 or any(each is not None for each in fixed):
+            self._schedule = graph_of(topology, staleness)
+            place = _places.listed(self._schedule, index, addresses, bind, announce)
+        elif staleness != 0 or any(x is not None for x in for_lists):
             raise ValueError(
                 "join must be None with topology, index, addresses, staleness, or "
                 "compressor: peers that join find partners themselves."
             )
         else:
-            self._schedule = Pairs(
-                lambda: {self.index, *self._links.present} - self.ignored, join
-            )
-        index, known = self._schedule.neighborhood(index, addresses)
-        self.index, self._timeout, self.step, self.params = index, timeout, 0, params
+            self._schedule = Pairs()
+            place = _places.joining(join, bind, announce)
+        self.index = place.index
+        self.params = params
+        self.step = 0
         self.ignored: set[int] = set()
-        kind = Models if outer is None else functools.partial(OuterModels, outer=outer)
-        models = kind(params, compressor, index, self._schedule.matrices, radius)
-        self._models, about = models, (models.name, models.sizes, models.change_sizes)
-        self._record = None if record is None else Record(Path(record), index)
-        silence, found = min(timeout, 5.0), self._schedule.join
-        self._links = Links(index, known, bind, *about, silence, found)
-        self.address = self._links.sockets.listening if join else known[index]
         self.metrics: dict[str, float | jax.Array] = {}
         self.trace: deque[Heard] = deque(maxlen=100_000)
-        # With `join`, there are none: a peer asks only a few of those that it finds.
-        self._neighbors = known.keys() - {index}
-        # Least steps of the models that neighbors still need if this peer ends.
-        self._owed: dict[int, int] = {}
-        # Steps of the last models of neighbors that were too late, or -1. Do not wait
-        # for them again before they send another one.
-        self._late: dict[int, int] = {}
-        self._warnings = Warnings(index, self._links, meet)
-        if join or self._neighbors:
-            self._begin(meet)
-        self._ended = time.monotonic()  # the last step, or this
+
+        matrices = self._schedule.matrices
+        rule = Rule(compressor, radius, outer, max(map(len, matrices), default=1))
+        self._outer = None if outer is None else Outer(params, rule)
+        exchanged = (
+            self._outer.state[0] if self._outer and self._outer.state else params
+        )
+        self._models = Models(exchanged, rule, self.index, matrices)
+        if compressor is not None and self._outer and self._outer.has_momentum:
+            _warnings.warn_if_mixing_is_fast(matrices)
+        self._record = None if record is None else Record(Path(record), self.index)
+        self._warnings = _warnings.Warnings(self.index)
+        # Whether the first model that it offers may equal those of its neighbors.
+        self._may_be_common = compressor is None
+
+        self._transport = place.start(self._new_protocol(exchanged))
+        self._has_others = bool(place.seeds or place.neighbors)
+        # Listed neighbors without a connection so far, and when to warn of them.
+        self._unreached = set(place.neighbors)
+        self._reached_by = time.monotonic() + meet
+        try:
+            self._meet(meet, place.seeds)
+        except BaseException:
+            self._transport.close(self._patience(0.0))
+            raise
+        self.address = self._transport.node.membership.own.address
+        self._step_ended_at = time.monotonic()
 
     @property
     def received(self) -> int:
         """Number of bytes that neighbors have sent: models, or their changes."""
-        return self._links.received
+        return self._transport.node.protocol.received
 
-    def _remember(self, step: int, steps: dict[int, int], **taken_over: bool) -> None:
-        """Adds an entry to the trace; see `Heard`."""
-        processes = {j: self._models.answers[j].process for j in steps}
-        processes[self.index] = self._links.offers.process
-        heard = Heard(step, steps, time.time(), **taken_over, processes=processes)
-        self.trace.append(heard)
-        self._ended = time.monotonic()
-        if self._record is not None:
-            self._record.add(heard)
+    @property
+    def outer_state(self) -> OuterState | None:
+        """The common model, in at least float32, and the state of `outer`; or None.
 
-    def _begin(self, seconds: float) -> None:
-        """Meets the neighbors at the start, or disconnects if that fails."""
-        try:
-            followed = self._meet(self._models.pack(self.params), seconds)
-        except BaseException as error:
-            # A neighbor that trains a different model must learn of it, too.
-            self._links.close(self._owed, 1.0 if isinstance(error, ValueError) else 0.0)
-            raise
-        if not followed and not self._links.expected:
-            self._warnings.warn_of_nobody(self._schedule.join)
-
-    def _meet(self, own: Arrays, seconds: float, during: int | None = None) -> bool:
-        """Waits for all neighbors, or for one that already trains.
-
-        Adopts the model and the step of the latter, and returns whether there is one.
+        Save it with `step` after an exchange. To continue, assign both before the first
+        local step, and train from the saved model.
         """
-        self._models.forget()
-        self._late.clear()
-        self._owed = asked = dict.fromkeys(self._neighbors, ANY)
-        # A model that nobody trains yet has the number -1, and that of a peer that has
-        # trained alone for s steps the number -1 - s. Only new peers follow the latter.
-        offered = self._models.offer(-1 - self.step, own)
-        self._links.offer(offered, asked)
+        return self._outer and self._outer.state
 
-        # Neighbors that have met all of theirs begin, and then wait for this peer: for
-        # their timeout, or not at all if `staleness` is None.
-        never_waits = self._schedule.staleness is None
-        patience = 0.0 if never_waits else min(self._timeout, seconds)
-
-        def trained(steps):
-            return any(self._followed(step) > 0 for step in steps.values())
-
-        def met(steps, free=False):
-            begun = free and any(steps.get(j) == -1 for j in self._links.training)
-            return 0 < self._links.expected <= len(steps) or trained(steps) or begun
-
-        self._take(met, patience)
-        # After others have finished, nobody comes who is not there already.
-        if returns_too_late():
-            seconds = min(self._timeout, seconds)
-        self._take(functools.partial(met, free=True), seconds - patience)
-        if not trained(self._models.steps):
-            return False
-        # Neighbors that train do not need the model of a peer that follows them.
-        self._owed = dict.fromkeys(self._owed, NONE)
-        self.params = self._follow(own, {}, during)
-        return True
-
-    def _followed(self, step: int) -> int:
-        """Returns the step of a model with this number, if this peer may follow it.
-
-        Otherwise, returns -1: a peer that has trained follows nobody who was alone.
-        """
-        return step if step >= 0 or self.step else -1 - step
-
-    def _take(self, done: Callable[..., bool], seconds: float) -> None:
-        """Takes what arrives from neighbors until a condition is `done`."""
-        self._models.take(self._links.wait(done, seconds))
-        for j in self.ignored:
-            self._models.steps.pop(j, None)
-            self._owed.pop(j, None)
-
-    def _follow(
-        self, own: Arrays, weights: Mapping[int, float], during: int | None
-    ) -> optax.Params:
-        """Adopts the highest step of a neighbor, and returns its model.
-
-        The caller adds the update of the step `during` which this happens, if any.
-        """
-        steps = self._models.steps
-        neighbor = max(steps, key=lambda j: self._followed(steps[j]))
-        number = steps[neighbor]
-        # If the step were the next one, others would follow this peer in turn.
-        followed = self.step = self._followed(number)
-        model = self._models.take_over(neighbor, own, weights)
-        if isinstance(self._models, OuterModels):
-            # But the local steps toward this model are done, and the next ones are due.
-            self.step, during = followed + (number >= 0), None
-        if during is None:
-            self._remember(self.step, {neighbor: followed}, joined=True)
-        else:
-            self._remember(during, {neighbor: followed}, caught_up=True)
-        return model
+    @outer_state.setter
+    def outer_state(self, state: OuterState | None) -> None:
+        if self._outer is not None:
+            self._outer.restore(state)
+            self._models.publish_whole_next()
+        elif state is not None:
+            raise ValueError(
+                "outer_state must be None for a peer without outer: pass the same "
+                "outer as in the run that has saved it."
+            )
 
     def start(self, params: optax.Params, *, weight: float = 1.0) -> "Pending":
         """Offers a copy of this peer's model, and asks its neighbors for theirs.
@@ -301,9 +243,10 @@ class Peer:
         weight = float(check_interval("weight", weight, 0, 2.0**63, "neither"))
         if weight != 1 and self._record is not None:
             raise ValueError("weight must be 1 with record: replays have no weights.")
+        self._check_open()
         # A step from a checkpoint may be an array.
         self.step = step = operator.index(self.step)
-        if step == 0 and (self._schedule.join or self._owed) and returns_too_late():
+        if step == 0 and self._has_others and returns_too_late():
             self._record = None  # Closing it would replace that of the first process.
             raise RuntimeError(
                 f"peer {self.index} was started again, but others have finished, and "
@@ -311,98 +254,85 @@ class Peer:
                 "those that have finished. A peer with a checkpoint can finish alone: "
                 "assign its step to peer.step before the first start."
             )
-        least, best = self._schedule.usable(step)
-        weights = self._schedule.weights(self.index, step)
-        weights = {j: w for j, w in weights.items() if j not in self.ignored}
-        began = time.monotonic()
-        if isinstance(self._models, OuterModels):
-            began = self._ended  # The local steps come before this call.
-            if step and not self.trace:
-                self._models.begin_anew()  # from a checkpoint
-        own, asked = self._models.pack(params), dict.fromkeys(weights, least)
-        offered = self._models.offer(step, own)._replace(weight=weight)
-        if self._schedule.join:
-            self._models.drop(step)
-            offered = offered._replace(partner=next(iter(weights), -1))
-        self._links.offer(offered, asked, best)
-        # After the offer, because a metric may still have to be computed.
-        metrics = {name: float(x) for name, x in self.metrics.items()}
-        self._links.shown = {"peer": self.index, "step": step, "metrics": metrics}
-        if self._schedule.staleness is not None:
-            self._owed |= asked
-        self.step += 1
-        return Pending(functools.partial(self._mixed, own, offered, weights, began))
-
-    def _mixed(
-        self,
-        own: Arrays,
-        offered: Snapshot,
-        weights: Mapping[int, float],
-        began: float,
-        timeout: float | None,
-    ) -> optax.Params:
-        """Completes the exchange of a step; see `Pending.mixed`."""
-        # A neighbor may need longer than this peer, which has computed until now.
-        computed = time.monotonic() - began
-        seconds = max(self._timeout, computed) if timeout is None else timeout
-        step = offered.step
-
-        def enough(steps):
-            late, gone = self._too_old(step, weights, steps), self._links.gone
-            return (
-                self._schedule.staleness is None
-                or self._links.returned
-                or all(j in gone or self._late.get(j) == late[j] for j in late)
+        # With an outer optimizer, the local steps come before this call.
+        computes_since = self._step_ended_at if self._outer else time.monotonic()
+        own, is_sound = self._pack(params, step)
+        snapshot, public = self._models.publish(step, own, is_sound)
+        if self._may_be_common:
+            self._may_be_common = False
+            snapshot = snapshot._replace(digest=digest_of(snapshot.arrays))
+        with self._transport.protocol() as protocol:
+            protocol.ignored = frozenset(self.ignored)
+            exchange = protocol.start(
+                snapshot._replace(weight=weight), time.monotonic()
             )
+        # After the offer, because a metric may still have to be computed.
+        node = self._transport.node
+        node.metrics = {name: float(x) for name, x in self.metrics.items()}
+        node.step = step
+        self.address = node.membership.own.address
+        self.step += 1
+        arguments = exchange, own, public, weight, computes_since
+        return Pending(functools.partial(self._mixed, *arguments))
 
-        self._take(enough, seconds)
-        self._warnings.warn_of_unreached()
-        if self._links.returned:
-            # Others may have gone on together. Follow them, whoever took more steps.
-            self._links.forget()
-            if self._meet(own, seconds, step):
-                return self.params
-        steps = self._models.steps
-        late = self._too_old(step, weights, steps)
-        self._late |= late
-        if self._schedule.staleness is not None:
-            self._warnings.warn_of_late(late, seconds)
-        is_behind = functools.partial(self._schedule.is_behind, self.index, step)
-        if any(is_behind(*each) for each in steps.items()):
-            return self._follow(own, weights, step)
-        heard = {j: steps[j] for j in weights if j not in late}
-        if self._schedule.join:
-            # Average only if the neighbor does so, too: then the mean stays the same.
-            answers, wanted = self._models.answers, (self.index, step)
-            both = {j for j in heard if (answers[j].partner, steps[j]) == wanted}
-            self._owed |= dict.fromkeys(heard.keys() - both, NONE)
-            heard = {j: steps[j] for j in both}
-        if self._schedule.staleness == 0:
-            # A new mapping, because the thread of the links reads the old one.
-            offers = self._links.offers
-            offers.owed = {**offers.owed, **dict.fromkeys(heard, offered)}
-        self._remember(step, heard)
-        used = {j: w if j in heard else 0.0 for j, w in weights.items()}
-        used = self._models.weighted(used, offered.weight)
-        return self._models.mix(own, offered.model, used)
+    def finish(self, params: optax.Params) -> optax.Params:
+        """Returns one last model: the mean of all peers, with the same bits at each.
 
-    def _too_old(
-        self, step: int, weights: Mapping[int, float], steps: Mapping[int, int]
-    ) -> dict[int, int]:
-        """Returns the steps of models that a step cannot use, or -1 without a model."""
-        last = {j: steps.get(j, -1) for j in weights}
-        # If any model will do, that of a neighbor that has ended would do forever.
-        gone = self._links.gone if self._schedule.staleness is None else set()
-        least, _ = self._schedule.usable(step)
-        return {j: each for j, each in last.items() if each < least or j in gone}
+        Call it in every peer, after the last step. It waits for each neighbor until
+        that has called it, too, or has ended. The models travel whole, and are not
+        clipped. If some are missing from the mean, a warning says so.
+        """
+        self._check_open()
+        own, is_sound = self._models.pack(params)
+
+        def present() -> set[int]:
+            with self._transport.protocol() as protocol:
+                protocol.ignored = frozenset(self.ignored)
+                return protocol.present
+
+        def average(means: Sequence[Mean]) -> Mean:
+            counts = [mean.peers for mean in means]
+            arrays = self._models.average([mean.arrays for mean in means], counts)
+            arrays = jax.device_get(arrays)
+            return Mean(arrays, sum(counts), digest_of(arrays))
+
+        def fetch(round_: _last_model.Round) -> dict[int, Held]:
+            with self._transport.protocol() as protocol:
+                exchange = protocol.fetch(*round_, time.monotonic())
+            decision = self._transport.decide(exchange, Patience(0.0, math.inf))
+            assert isinstance(decision, Mix)
+            return decision.models
+
+        tree = self._schedule.tree(self.index, present())
+        rounds = _last_model.agree(
+            self.index, tree, own if is_sound else None, present, average
+        )
+        try:
+            round_ = next(rounds)
+            while True:
+                round_ = rounds.send(fetch(round_))
+        except StopIteration as end:
+            mean = end.value or Mean(own, 0)
+        if mean.peers < tree.num_peers:
+            logger.warning(
+                "the last model of peer %d is the mean of only %d of %d peers: the "
+                "others have ended, are out of reach, or are not finite",
+                self.index,
+                mean.peers,
+                tree.num_peers,
+            )
+        model = self._models.unpack(mean.arrays)
+        return self._outer.rounded(model) if self._outer else model
 
     def close(self, timeout: float | None = None) -> None:
         """Disconnects this peer. Its neighbors continue without it.
 
         If they wait for the last model, this waits until they have received it, for up
-        to `timeout` seconds. None means that of the peer.
+        to `timeout` seconds. With None, it waits as `Pending.mixed` does.
         """
-        self._links.close(self._owed, self._timeout if timeout is None else timeout)
+        with self._transport.protocol() as protocol:
+            protocol.ignored = frozenset(self.ignored)
+        self._transport.close(self._patience(timeout))
         if self._record is not None:
             self._record.close(begins=not self.step)
 
@@ -413,16 +343,185 @@ class Peer:
         # After an error, or Ctrl-C, end without waiting.
         self.close(None if error is None else 0.0)
 
+    def _new_protocol(self, exchanged: optax.Params) -> Protocol:
+        """Returns the protocol. With a compressor, changes begin at this model."""
+        layout = self._models.layout
+        # Packing also shows on which devices a model that is adopted belongs.
+        own, is_sound = self._models.pack(exchanged)
+        origin = None
+        if layout.change and is_sound:
+            origin, _ = self._models.publish(0, own, is_sound)
+            origin = origin._replace(digest=digest_of(own))
+        if self._outer:
+            layout = self._outer.with_handover(layout)
+        process = random.SystemRandom().getrandbits(30) + 1
+        return Protocol(self.index, self._schedule, layout, process, origin)
+
+    def _meet(self, seconds: float, seeds: Sequence[str]) -> None:
+        """Waits for all neighbors, or for the model of one that already trains."""
+        # After others have finished, nobody comes who is not there already.
+        if self._has_others and returns_too_late():
+            seconds = min(self._timeout, seconds)
+        with self._transport.protocol() as protocol:
+            exchange = protocol.meet(time.monotonic(), seconds)
+        decision = self._transport.decide(exchange, self._patience(None))
+        if isinstance(decision, Adopt):
+            self.params = self._adopt(decision, lambda: self.params, during=None)
+        with self._transport.protocol() as protocol:
+            if seeds and not protocol.ever_connected:
+                own = self._transport.node.membership.own.address
+                _warnings.warn_of_nobody(own, seeds, self._transport.turned_away)
+
+    def _check_open(self) -> None:
+        phase = self._transport.node.protocol.phase
+        if phase in (Phase.FINISHING, Phase.CLOSING):
+            raise RuntimeError(
+                f"peer {self.index} has finished, or is closed: create a new Peer to "
+                "train on."
+            )
+
+    def _pack(self, params: optax.Params, step: int) -> tuple[Packed, bool]:
+        """Returns the model to offer, and whether it is finite."""
+        leaves = self._models.leaves(params)
+        were_steps_sound = True
+        if self._outer:
+            if step and self._outer.is_initial:
+                self._outer.state = None  # from a checkpoint, but without outer_state
+            leaves, were_steps_sound = self._outer.offered(leaves)
+        own, is_sound = self._models.pack(leaves)
+        self._warnings.warn_unless_finite(is_sound and were_steps_sound, step)
+        return own, is_sound
+
+    def _patience(self, timeout: float | None, computed: float = 0.0) -> Patience:
+        now = time.monotonic()
+        if timeout is None:
+            # A neighbor may need longer than this peer, which has computed until now.
+            return Patience(now, max(self._timeout, computed))
+        return Patience(now, timeout, limit=now + timeout)
+
+    def _mixed(
+        self,
+        exchange: Exchange,
+        own: Packed,
+        public: Arrays,
+        weight: float,
+        computes_since: float,
+        timeout: float | None,
+    ) -> optax.Params:
+        """Completes the exchange of a step; see `Pending.mixed`."""
+        step = exchange.step
+        patience = self._patience(timeout, time.monotonic() - computes_since)
+        with self._transport.protocol() as protocol:
+            protocol.ignored = frozenset(self.ignored)
+        decision = self._transport.decide(exchange, patience)
+        self._warn_of_unreached()
+        if isinstance(decision, Adopt):
+            return self._adopt(decision, lambda: self._models.unpack(own), during=step)
+        if self._schedule.staleness is not None:
+            self._warnings.warn_of_late(decision.late, patience.seconds)
+        models = decision.models
+        self._remember(step, models)
+        weights = {j: held.answer.weight for j, held in models.items()}
+        factors = dict.fromkeys(weights, 1.0)
+        if any(other != weight for other in weights.values()):
+            is_average = self._schedule.is_average(self.index, step)
+            factors = weight_factors(weight, weights, is_average)
+        # A partner without a model has the weight 0, so that the program is the same.
+        others = [
+            (self._models.current(j, models[j]), mixing_weight * factors[j])
+            if j in models
+            else (public, 0.0)
+            for j, mixing_weight in exchange.partners.items()
+        ]
+        mixed = self._models.mix(step, own, public, others)
+        if self._outer is None:
+            return mixed
+        params = self._outer.step_toward(mixed, step)
+        self._hand_over(step + 1)
+        return params
+
+    def _adopt(
+        self, decision: Adopt, own: Callable[[], optax.Params], during: int | None
+    ) -> optax.Params:
+        """Adopts a neighbor's step, and returns its model, if that is finite.
+
+        Otherwise, it returns `own()`. Without an outer optimizer, the caller adds the
+        update of the step `during` which this happens, if any.
+        """
+        leader, held = decision
+        # If the step were the next one, others would follow this peer in turn.
+        self.step = held.answer.step
+        self._may_be_common = False
+        self._models.publish_whole_next()
+        if self._outer and held.answer.kind is Kind.HANDOVER:
+            self._outer.take_over(held.copy.arrays)
+            model = self._outer.params()
+        else:
+            model = self._models.unpack(self._models.current(leader, held))
+            model = model if is_finite(model) else own()
+            if self._outer:
+                # The leader has another outer optimizer, and sends what its local
+                # steps have led to. That stands for the mean of its exchange.
+                self._outer.state = None
+                model = self._outer.step_toward(model, self.step)
+                self.step += 1
+        joined = during is None or self._outer is not None
+        step = during if during is not None and not joined else self.step
+        self._remember(step, {leader: held}, joined, caught_up=during is not None)
+        if self._outer:
+            self._hand_over(self.step)
+        return model
+
+    def _hand_over(self, step: int) -> None:
+        assert self._outer
+        snapshot = Snapshot(step, self._outer.handover())
+        with self._transport.protocol() as protocol:
+            protocol.hand_over(snapshot, time.monotonic())
+
+    def _remember(
+        self,
+        step: int,
+        models: dict[int, Held],
+        joined: bool = False,
+        caught_up: bool = False,
+    ) -> None:
+        """Adds an entry to the trace; see `Heard`."""
+        steps = {j: held.answer.step for j, held in models.items()}
+        processes = {j: held.answer.process for j, held in models.items()}
+        processes[self.index] = self._transport.node.protocol.process
+        heard = Heard(step, steps, time.time(), joined, caught_up, processes)
+        self.trace.append(heard)
+        self._step_ended_at = time.monotonic()
+        if self._record is not None:
+            self._record.add(heard)
+
+    def _warn_of_unreached(self) -> None:
+        if not self._unreached or time.monotonic() <= self._reached_by:
+            return
+        with self._transport.protocol() as protocol:
+            unreached = self._unreached - protocol.ever_connected
+        self._unreached = set()
+        if unreached:
+            transport = self._transport
+            _warnings.warn_of_unreached(
+                self.index, transport.listening, unreached, transport.turned_away
+            )
+
 
 class Pending:
     """An exchange that is under way, from `Peer.start`."""
 
     def __init__(self, finish: Callable[[float | None], optax.Params]):
-        self._finish = finish
+        self._finish: Callable[[float | None], optax.Params] | None = finish
+        self._result: Any = None
 
     def mixed(self, timeout: float | None = None) -> optax.Params:
         """Returns the model, averaged with what has arrived from the neighbors.
 
-        Waits for up to `timeout` seconds. None means that of the peer.
+        Waits for up to `timeout` seconds. With None, it waits while models are on their
+        way, and otherwise for the peer's `timeout`. A further call returns the same.
         """
-        return self._finish(timeout)
+        if self._finish is not None:
+            self._result = self._finish(timeout)
+            self._finish = None
+        return self._result

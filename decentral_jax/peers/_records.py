@@ -43,7 +43,7 @@ class Heard(_Fields):
       joined: Whether the peer adopted the only model in `steps` before this step,
         instead of taking a step.
       caught_up: Whether the peer had fallen behind, and added its update to the only
-        model in `steps` instead of its own.
+        model in `steps` instead of its own. With `outer`, it has then also `joined`.
       processes: Numbers of the processes of the models in `steps`, and of this peer, by
         the peers' numbers. They tell models of the same step apart, because a peer that
         has returned, possibly to an earlier step, has a different one.

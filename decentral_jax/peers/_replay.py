@@ -1,6 +1,6 @@
 """Replay of a run of peers in one program."""
 
-from typing import NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -9,16 +9,24 @@ import optax
 
 from decentral_jax._core.checks import (
     check_axis_name,
+    check_int,
     check_nobody_missing,
     check_optimizer,
     check_trees,
     check_weights_count,
     require_params,
 )
-from decentral_jax._core.numbers import PyTree, advance, cast_like, wide
+from decentral_jax._core.numbers import (
+    PyTree,
+    advance,
+    starting_copy,
+    wide,
+    wide_copy,
+)
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.explicit import for_any_axes
-from decentral_jax.peers._schedule import Schedule
+from decentral_jax.compression import Codec
+from decentral_jax.peers._rule import Rule, graph_of, is_finite
 from decentral_jax.peers._traces import Trace
 from decentral_jax.topology import AnyTopology
 
@@ -26,10 +34,24 @@ from decentral_jax.topology import AnyTopology
 class ReplayState(NamedTuple):
     """State of `replay`."""
 
-    count: jax.typing.ArrayLike  # shape=(), dtype=int32: rounds so far
-    # Leaves [D, ...]: model number t in row t % D, as far as others use it later.
+    count: jax.typing.ArrayLike  # shape=(), dtype=int32: steps so far
+    # Leaves [D, ...]: model number t in row t % D, as far as others use it later. With
+    # `outer`, a pair of these and of the outer states that others adopt.
     recent: optax.Params
-    inner: optax.OptState  # state of the local optimizer
+    # State of the local optimizer. With `outer` or `compressor`, a dictionary of this
+    # and of their states.
+    inner: optax.OptState
+
+
+class _Turn(NamedTuple):
+    """What a peer does in a round, or all peers in all rounds, `[K, n]`."""
+
+    step: Any
+    number: Any  # of its model
+    ends: Any  # whether its step ends in this round
+    joins: Any
+    catches_up: Any
+    computes: Any  # whether it takes the local steps of `outer` in this round
 
 
 def replay(
@@ -37,6 +59,10 @@ def replay(
     topology: AnyTopology | None,
     trace: Trace,
     *,
+    compressor: Codec | None = None,
+    outer: optax.GradientTransformation | None = None,
+    period: int = 1,
+    radius: float | None = None,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
     r"""Replays asynchronous gossip: each worker acts as one of the peers of a run.
@@ -54,7 +80,16 @@ def replay(
     Each worker keeps as many of its last models as the trace requires, and sends one to
     every other worker in each round: a replay is meant for studying a run.
 
-    The topology is that of the peers, or None if they found each other by `join`.
+    Args:
+      optimizer: The local optimizer of the peers.
+      topology: That of the peers, or None if they found each other by `join`.
+      trace: Whose models they used.
+      compressor: As for `Peer`.
+      outer: As for `Peer`.
+      period: With `outer`, the number of local steps before each exchange. A round is
+        then so many calls of `update`.
+      radius: As for `Peer`.
+      axis_name: Name of the worker axis.
 
     Raises:
       ValueError: If the numbers of workers and peers differ, if trees do not match, or
@@ -71,18 +106,35 @@ def replay(
       >>> tx = dj.peers.replay(optax.sgd(0.1), ring, trace)
     """
     check_optimizer("optimizer", optimizer)
-    weights, n = _weights(topology, trace), trace.num_peers
+    weights = _weights(topology, trace)
+    rule = Rule(compressor, radius, outer, trace.num_peers)
+    period = check_int("period", period, minimum=1)
+    if period > 1 and outer is None:
+        raise ValueError(
+            f"period must be 1 without outer, got {period}: for peers that average "
+            "after local steps, pass outer=optax.sgd(1.0)."
+        )
     check_axis_name(axis_name)
     inner = optax.with_extra_args_support(optimizer)
+    turns = _turns(trace)
     # How many models a peer was ahead of the one that others used.
-    numbers = trace.steps if trace.numbers is None else trace.numbers
-    depth = 1 + int(np.where(trace.used >= 0, numbers[:, None] - trace.used, 0).max())
+    ahead = np.where(trace.used >= 0, turns.number[:, None] - trace.used, 0)
+    depth = 1 + int(ahead.max())
+    is_plain = outer is None and compressor is None
 
     def init_fn(params):
         params = require_params(params, "replay")
         check_trees("params", params)
-        recent = jax.tree.map(lambda x: jnp.zeros((depth, *x.shape), x.dtype), params)
-        return ReplayState(jnp.zeros([], jnp.int32), recent, inner.init(params))
+        states = {"local": inner.init(params)}
+        sent = params if is_plain else jax.tree.map(wide_copy, params)
+        if compressor is not None:
+            states |= {"public": jax.tree.map(jnp.copy, sent), "is_whole": jnp.bool(0)}
+        if outer is not None:
+            states["outer"] = sent, outer.init(sent)
+            sent = sent, states["outer"]
+        recent = jax.tree.map(lambda x: jnp.zeros((depth, *x.shape), x.dtype), sent)
+        kept = states["local"] if is_plain else states
+        return ReplayState(jnp.zeros([], jnp.int32), recent, kept)
 
     def update_fn(updates, state, params=None, **extra_args):
         check_nobody_missing(extra_args, "replay")
@@ -91,38 +143,142 @@ def replay(
         check_trees("params", params)
         check_trees("updates", updates, params)
         axis = WorkerAxis.bind(axis_name)
-        if axis.size != n:
+        if axis.size != trace.num_peers:
             raise ValueError(
-                f"trace has {n} peers, but the axis {axis_name!r} has {axis.size} "
-                "workers."
+                f"trace has {trace.num_peers} peers, but the axis {axis_name!r} has "
+                f"{axis.size} workers."
             )
-        me, count = axis.index, axis.unvmap(state.count)
-        k = jnp.minimum(count, len(trace) - 1)
-        rounds = trace.steps, numbers, trace.ends, trace.joins, trace.catches_up
-        step, number, ends, joins, catches_up = (jnp.asarray(x)[k, me] for x in rounds)
-        used, ends = jnp.asarray(trace.used)[k], ends & (count < len(trace))
-        joins &= ends
-        # Keep this step's model, and send each worker the model that it used.
-        row, rows = number % depth, used[:, me] % depth
-        recent = jax.tree.map(lambda x, y: x.at[row].set(y), state.recent, params)
-        arrived = axis.all_to_all(jax.tree.map(lambda x: x[rows], recent))
-        weight = jnp.asarray(weights)[step % len(weights), me]
-        weight = jnp.where(joins | catches_up, 1.0, weight)
-        model = _mixed(params, arrived, jnp.where(used[me] >= 0, weight, 0.0))
-        steps, after = inner.update(updates, state.inner, params, **extra_args)
+        count = axis.unvmap(state.count)
+        k = jnp.minimum(count // period, len(trace) - 1)
+        is_running = count // period < len(trace)
+        turn = _Turn(*(jnp.asarray(x)[k, axis.index] for x in turns))
+        turn = turn._replace(ends=turn.ends & is_running)
+        states = {"local": state.inner} if is_plain else _begun(state, params)
+        steps, stepped = inner.update(updates, states["local"], params, **extra_args)
 
-        def change(y, x, u):
-            moved = wide(y) - wide(x) + jnp.where(joins, 0, wide(u))
-            return jnp.where(ends, moved, 0).astype(x.dtype)
+        def exchange(model, states, recent):
+            weight = jnp.asarray(weights)[turn.step % len(weights), axis.index]
+            used = jnp.asarray(trace.used)[k]
+            return _exchange(rule, axis, turn, used, weight, model, states, recent)
 
-        def chosen(new, after, before):
-            return jnp.where(ends, jnp.where(joins, new, after), before)
+        if outer is None:
+            model, states, recent = exchange(params, states, state.recent)
+            takes_step = turn.ends & ~turn.joins
+            states["local"] = _select(takes_step, stepped, states["local"])
+            steps = _select(takes_step, steps, optax.tree.zeros_like(steps))
+        else:
+            computes = turn.computes & is_running
+            states["local"] = _select(computes, stepped, states["local"])
+            model = _select(computes, optax.apply_updates(params, steps), params)
+            given = model, states, state.recent
+            model, states, recent = axis.cond_every(
+                period, count + 1, exchange, lambda *same: same, *given
+            )
+            steps = optax.tree.zeros_like(steps)
+        # A peer that was only behind has kept its process, and its optimizer's state.
+        is_new = turn.ends & turn.joins & ~turn.catches_up & ((count + 1) % period == 0)
+        states["local"] = _select(is_new, inner.init(model), states["local"])
+
+        def change(new, old, step):
+            moved = jnp.where(new == old, 0, wide(new) - wide(old))
+            return (moved + wide(step)).astype(old.dtype)
 
         changes = jax.tree.map(change, model, params, steps)
-        after = jax.tree.map(chosen, inner.init(model), after, state.inner)
-        return changes, ReplayState(advance(state.count), recent, after)
+        kept = states["local"] if is_plain else states
+        return changes, ReplayState(advance(state.count), recent, kept)
 
     return for_any_axes(init_fn, update_fn)
+
+
+def _begun(state: ReplayState, params: optax.Params) -> dict[str, Any]:
+    """Returns the states, which begin at the parameters of the first step."""
+    states = dict(cast(dict[str, Any], state.inner))
+    if "public" in states:
+        states["public"] = starting_copy(states["public"], params, state.count)
+    if "outer" in states:
+        start, outer_state = states["outer"]
+        states["outer"] = starting_copy(start, params, state.count), outer_state
+    return states
+
+
+def _exchange(
+    rule: Rule,
+    axis: WorkerAxis,
+    turn: _Turn,
+    used: jax.Array,
+    weight: jax.Array,
+    params: optax.Params,
+    states: dict[str, Any],
+    recent: PyTree,
+) -> tuple[optax.Params, dict[str, Any], PyTree]:
+    """Offers a worker's model, and mixes it if its step ends in this round.
+
+    `used` is `Trace.used` of the round, and `weight` the worker's row of the matrix.
+    Returns the new `params`, `states`, and `recent`.
+    """
+    own = params
+    if rule.outer is not None:
+        own = rule.displaced(params, states["outer"][0], like=params)
+    public = own if rule.compressor is None else _public(rule, axis, turn, own, states)
+    # Keep this step's model, and send each worker the model that it used.
+    offered = public if rule.outer is None else (public, states["outer"])
+    depth = len(jax.tree.leaves(recent)[0])
+    recent = jax.tree.map(
+        lambda x, y: x.at[turn.number % depth].set(y), recent, offered
+    )
+    rows = used[:, axis.index] % depth
+    arrived = axis.all_to_all(jax.tree.map(lambda x: x[rows], recent))
+    models = arrived if rule.outer is None else arrived[0]
+
+    is_used = used[axis.index] >= 0
+    weight = jnp.where(is_used, weight, 0)
+    pulls = jax.vmap(rule.pull, (None, 0, 0))(public, models, weight)
+    mixed = jax.tree.map(lambda x, moves: wide(x) + moves.sum(0), own, pulls)
+    mixed = rule.rounded(mixed, own, turn.step)
+
+    adopts = turn.joins | turn.catches_up
+    adopted = jax.tree.map(lambda x: x[jnp.argmax(is_used)], arrived)
+    new = dict(states)
+    if rule.outer is None:
+        adopted = _select(is_finite(adopted), optax.tree.cast_like(adopted, own), own)
+        model = _select(adopts, adopted, mixed)
+    else:
+        _, adopted = adopted
+        adopted = _select(is_finite(adopted[0]), adopted, states["outer"])
+        new["outer"] = _select(adopts, adopted, rule.advance(mixed, states["outer"]))
+        model = optax.tree.cast_like(new["outer"][0], params)
+    if rule.compressor is not None:
+        new |= {"public": public, "is_whole": adopts}
+    return *_select(turn.ends, (model, new), (params, states)), recent
+
+
+def _public(
+    rule: Rule, axis: WorkerAxis, turn: _Turn, own: PyTree, states: dict[str, Any]
+) -> PyTree:
+    """Returns a worker's public model after the compressed change of this step."""
+    leaves, structure = jax.tree.flatten(own)
+    before = jax.tree.leaves(states["public"])
+    payloads, decode = rule.encode(leaves, before, leaves, turn.step, axis.index)
+    after = [x + wide(y) for x, y in zip(before, decode(payloads), strict=True)]
+    is_whole = states["is_whole"] | ~is_finite(before)
+    return structure.unflatten(_select(is_whole, [*map(wide, leaves)], after))
+
+
+def _select(condition: jax.Array, if_true: PyTree, if_false: PyTree) -> PyTree:
+    return jax.tree.map(lambda x, y: jnp.where(condition, x, y), if_true, if_false)
+
+
+def _turns(trace: Trace) -> _Turn:
+    """Returns what all peers do in all rounds."""
+    numbers = trace.steps if trace.numbers is None else trace.numbers
+    # A peer takes its local steps in the first round of an exchange, unless it has
+    # ended before. It may also have ended in the exchange, after others used its model.
+    is_first = np.concatenate([np.ones_like(trace.ends[:1]), trace.ends[:-1]])
+    will_end = np.logical_or.accumulate(trace.ends[::-1])[::-1]
+    last_mixed = np.where(trace.joins[:, :, None], -1, trace.used).max((0, 1))
+    computes = is_first & (will_end | (numbers <= last_mixed))
+    flags = trace.ends, trace.joins, trace.catches_up, computes
+    return _Turn(trace.steps, numbers, *flags)
 
 
 def _weights(topology: AnyTopology | None, trace: Trace) -> np.ndarray:
@@ -135,24 +291,10 @@ def _weights(topology: AnyTopology | None, trace: Trace) -> np.ndarray:
     n = trace.num_peers
     if topology is None and (trace.used >= 0).sum(2).max() < 2:
         return np.full((1, n, n), 0.5)
-    schedule = Schedule(topology, staleness=None)
-    if schedule.num_peers != n or trace.peers:
+    graph = graph_of(topology, staleness=None)
+    if graph.num_peers != n or trace.peers:
         raise ValueError(
             f"topology must have one worker per peer of the trace, {n}, or be None if "
             f"they found each other by join, got {topology!r}."
         )
-    return np.array(schedule.matrices)
-
-
-def _mixed(params: PyTree, others: PyTree, weight: jax.Array) -> PyTree:
-    """Moves a model toward those of others `[n, ...]` that are finite."""
-    rows = [x.reshape(len(x), -1) for x in jax.tree.leaves(others)]
-    finite = jnp.all(jnp.array([jnp.isfinite(x).all(1) for x in rows]), 0)
-
-    def moved(x, y):
-        weighs = jnp.where(finite, weight, 0).astype(wide(x).dtype)
-        weighs = weighs.reshape(-1, *[1] * x.ndim)
-        # `where` instead of a product alone: 0 times NaN would be NaN.
-        return wide(x) + jnp.where(weighs != 0, weighs * (wide(y) - wide(x)), 0).sum(0)
-
-    return cast_like(jax.tree.map(moved, params, others), params)
+    return np.array(graph.matrices)

@@ -1,17 +1,22 @@
 """Simulated runs of peers: who hears what, if each computes at its own speed."""
 
-import heapq
-from collections import deque
+import math
 from collections.abc import Callable
 
 import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral_jax._core.checks import check_int
+from decentral_jax.peers._network import Network, Program
+from decentral_jax.peers._protocol import Mix, Patience, Protocol
 from decentral_jax.peers._records import Heard
-from decentral_jax.peers._schedule import Pairs, Schedule
+from decentral_jax.peers._rule import graph_of
+from decentral_jax.peers._schedule import Graph, Pairs, Schedule
 from decentral_jax.peers._traces import Trace, arrange
+from decentral_jax.peers._transfers import Layout, Snapshot
 from decentral_jax.topology import AnyTopology
+
+FOREVER = Patience(since=0.0, seconds=math.inf)
 
 
 def simulate(
@@ -29,7 +34,8 @@ def simulate(
     The topology and the `staleness` are those of `Peer`; None simulates peers that
     `join` others. A step takes peer `i` the mean time `seconds[i]`, and `jitter` is the
     standard deviation of the logarithm of that time. A model takes `message_seconds`
-    from one peer to another. The trace has the simulated times.
+    from one peer to another. The peers run the protocol of `Peer`, and never give up on
+    a neighbor. The trace has the simulated times.
 
     Raises:
       ValueError: If a number is out of range, or `seconds` has the wrong length.
@@ -44,9 +50,10 @@ def simulate(
     """
     means = np.asarray(seconds, np.float64)
     if topology is None and staleness == 0:
-        schedule, num_peers = Pairs(lambda: range(num_peers)), means.size
+        schedule = Pairs()
+        num_peers = means.size
     else:
-        schedule = Schedule(topology, staleness)
+        schedule = graph_of(topology, staleness)
         num_peers = schedule.num_peers
     num_steps = check_int("num_steps", num_steps, minimum=1)
     if means.shape != (num_peers,) or not (means > 0).all():
@@ -59,104 +66,47 @@ def simulate(
             f"message_seconds and jitter must be at least 0, got {message_seconds!r} "
             f"and {jitter!r}."
         )
-    rng, medians = np.random.default_rng(seed), means * np.exp(-(jitter**2) / 2)
+    rng = np.random.default_rng(seed)
+    medians = means * np.exp(-(jitter**2) / 2)
 
-    def duration(peer):
+    def duration(peer: int) -> float:
         return medians[peer] * np.exp(jitter * rng.standard_normal())
 
-    simulation = _Simulation(schedule, num_peers, duration, num_steps, message_seconds)
-    return arrange(simulation.records)
+    network = Network(message_seconds)
+    records: list[list[Heard]] = [[] for _ in range(num_peers)]
+    for peer in range(num_peers):
+        network.protocols[peer] = _connected(peer, schedule, num_peers)
+    for peer, record in enumerate(records):
+        network.launch(peer, _train(network, peer, num_steps, duration, record))
+    network.run()
+    return arrange(records)
 
 
-class _Simulation:
-    """The events of a simulated run, which follow the messages of `Links`."""
+def _connected(peer: int, schedule: Schedule, num_peers: int) -> Protocol:
+    """Returns the protocol of a peer that is ready for its first step."""
+    protocol = Protocol(peer, schedule, Layout("no arrays", ()), process=0)
+    protocol.decide(protocol.meet(0.0, seconds=0.0), FOREVER, 0.0)
+    if isinstance(schedule, Graph):
+        neighbors = schedule.neighbors(peer)
+    else:
+        neighbors = [j for j in range(num_peers) if j != peer]
+    for neighbor in neighbors:
+        protocol.link_changed(neighbor, is_up=True, now=0.0)
+    return protocol
 
-    def __init__(
-        self,
-        schedule: Schedule | Pairs,
-        num_peers: int,
-        duration: Callable[[int], float],
-        num_steps: int,
-        message_seconds: float,
-    ):
-        self.schedule, self.duration = schedule, duration
-        self.num_steps, self.message_seconds = num_steps, message_seconds
-        peers = range(num_peers)
-        # What each peer used in each step.
-        self.records: list[list[Heard]] = [[] for _ in peers]
-        # The last two steps of each peer, whose models it serves.
-        self.offered: list[deque[int]] = [deque(maxlen=2) for _ in peers]
-        # Steps of the models that a peer has received, by their senders.
-        self.received: list[dict[int, int]] = [{} for _ in peers]
-        # Least and best step that a peer wants, by the neighbor that has it.
-        self.wanted: list[dict[int, tuple[int, int]]] = [{} for _ in peers]
-        # Neighbors whose answers are outstanding.
-        self.asked: list[set[int]] = [set() for _ in peers]
-        # Requests of a peer's neighbors for a later step, by their numbers.
-        self.waiting: list[dict[int, tuple[int, int]]] = [{} for _ in peers]
-        self.computed = [False for _ in peers]
-        # (time, order, peer, sender and step of a model that arrives, or None)
-        self.events: list[tuple[float, int, int, tuple[int, int] | None]] = []
-        self.count = 0
-        for peer in peers:
-            self.start(peer, 0.0)
-        while self.events:
-            now, _, peer, arrived = heapq.heappop(self.events)
-            if arrived is None:
-                self.computed[peer] = True
-            else:
-                sender, step = arrived
-                self.received[peer][sender] = step
-                self.asked[peer].discard(sender)
-                if step >= self.wanted[peer].get(sender, (0, 0))[0]:
-                    self.wanted[peer].pop(sender, None)
-                self.ask(peer, now)
-            self.end(peer, now)
 
-    def later(self, time: float, peer: int, arrived: tuple[int, int] | None) -> None:
-        """Adds an event."""
-        self.count += 1
-        heapq.heappush(self.events, (time, self.count, peer, arrived))
-
-    def start(self, peer: int, now: float) -> None:
-        """Begins a step: offers the model, and asks for those of the neighbors."""
-        step = len(self.records[peer])
-        self.computed[peer] = False
-        self.offered[peer].append(step)
-        neighbors = self.schedule.weights(peer, step)
-        self.wanted[peer] |= dict.fromkeys(neighbors, self.schedule.usable(step))
-        self.ask(peer, now)
-        self.answer(peer, now)
-        self.later(now + self.duration(peer), peer, None)
-
-    def ask(self, peer: int, now: float) -> None:
-        """Asks each neighbor that has no other request of this peer."""
-        for neighbor, wanted in self.wanted[peer].items():
-            if neighbor not in self.asked[peer]:
-                self.asked[peer].add(neighbor)
-                self.waiting[neighbor][peer] = wanted
-                self.answer(neighbor, now)
-
-    def answer(self, peer: int, now: float) -> None:
-        """Sends models to the neighbors for which they are new enough."""
-        for neighbor, (least, best) in list(self.waiting[peer].items()):
-            found = [step for step in self.offered[peer] if step >= least]
-            if found:
-                del self.waiting[peer][neighbor]
-                step = min(found, key=lambda step: abs(step - best))
-                self.later(now + self.message_seconds, neighbor, (peer, step))
-
-    def end(self, peer: int, now: float) -> None:
-        """Ends a step if it is computed, and all models are there that it waits for."""
-        step = len(self.records[peer])
-        if not self.computed[peer] or step == self.num_steps:
-            return
-        neighbors = self.schedule.weights(peer, step)
-        least, _ = self.schedule.usable(step)
-        received = self.received[peer]
-        used = {j: received[j] for j in neighbors if received.get(j, -1) >= least}
-        if self.schedule.staleness is not None and len(used) < len(neighbors):
-            return
-        self.records[peer].append(Heard(step, used, now))
-        if step + 1 < self.num_steps:
-            self.start(peer, now)
+def _train(
+    network: Network,
+    peer: int,
+    num_steps: int,
+    duration: Callable[[int], float],
+    record: list[Heard],
+) -> Program:
+    protocol = network.protocols[peer]
+    for step in range(num_steps):
+        exchange = protocol.start(Snapshot(step, ()), network.now)
+        yield duration(peer)
+        decision = yield exchange, FOREVER
+        assert isinstance(decision, Mix)
+        steps = {j: held.answer.step for j, held in decision.models.items()}
+        record.append(Heard(step, steps, network.now))

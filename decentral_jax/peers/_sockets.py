@@ -1,233 +1,307 @@
-"""Sockets of a peer: one that answers others, and one for each peer that it asks.
+"""The `Wires` of `_routes`, made of ZeroMQ's sockets.
 
-ZeroMQ sends and receives in threads of its own, and reconnects by itself.
+One socket listens, and each dialed connection has its own. ZeroMQ sends, receives, and
+encrypts in a thread of its own, and notices if the other side falls silent.
 """
 
 import contextlib
-import json
+import dataclasses
+import functools
+import heapq
 import logging
 import math
-import socket
+import queue
+import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from decentral_jax.peers import _addresses
 from decentral_jax.peers._key import key_pair, protect_client, protect_server
-from decentral_jax.peers._messages import FRAME
-from decentral_jax.processes._environment import KEY, address, host_and_port
+from decentral_jax.peers._routes import Arrived, Closed, Connection, Opened, WireEvent
+from decentral_jax.peers._wire import FRAME, VERSION, Data
+from decentral_jax.processes._environment import KEY
 
-logger = logging.getLogger(__name__)
+try:
+    import zmq  # pyright: ignore[reportMissingImports]
+    from zmq.utils import monitor  # pyright: ignore[reportMissingImports]
+except ImportError as error:
+    raise ImportError(
+        'peers need pyzmq: run pip install "decentral_jax[peers]".'
+    ) from error
 
-NOWHERE = "no address"  # of a peer behind a router without a relay; see `_relays`
+logger = logging.getLogger(__package__)
+
+SILENCE = 5.0  # seconds without a whole frame, after which a connection is dead
+BATCH = 64  # messages that one socket gives before the others have their turn
+# Seconds after the end of an accepted connection at which to look which one it was.
+PROBES = 0.002, 0.02, 0.2, 2.0
+# Plain integers, because combining pyzmq's flags takes longer than sending.
+_NOW = int(zmq.NOBLOCK)
+_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 
 
-def own_host(toward: str, last: str = "") -> str:
-    """Returns the address of this machine that a peer at some address can reach.
+@dataclasses.dataclass(eq=False)
+class _Dialed:
+    """A connection that this side has begun. An accepted one is its routing id."""
 
-    It stays the `last` one as long as the machine has that.
-    """
-    host, port = host_and_port(toward, "join")
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as asking:
-        with contextlib.suppress(OSError):
-            asking.bind((last, 0))
-        asking.connect((host, port))  # sends nothing
-        return asking.getsockname()[0]
+    address: str
+    socket: Any = None  # None while the name is looked up, and after the end
+    monitor: Any = None
+    is_open: bool = False
 
 
 class Sockets:
-    """Calls functions when messages arrive, and when connections come and go.
+    """Only one thread at a time may use this object, but any may call `wake`.
 
-    A connection is dead after some seconds of silence, at least 1. Once a thread calls
-    `poll`, it alone may use the sockets. Others may `wake` it.
+    Args:
+      index: The number of this peer, for warnings.
+      max_bytes: Most bytes of a frame that arrives. A larger one ends its connection.
+
+    Attributes:
+      turned_away: Addresses that accept connections, but end them in the handshake.
     """
 
-    def __init__(self, index: int, ipv6: bool, silence: float):
-        import zmq  # pyright: ignore[reportMissingImports]
-        from zmq.utils import monitor  # pyright: ignore[reportMissingImports]
-
-        self.zmq, self.key, self._index = zmq, key_pair(), index
-        self.event_of = monitor.recv_monitor_message
-        self.context, silent = zmq.Context(), int(1000 * max(silence, 1))
+    def __init__(self, index: int, max_bytes: int = FRAME):
+        self.key = key_pair()
+        self.turned_away: set[str] = set()
+        self._index = index
+        self._context = zmq.Context()
         for option, value in (
             (zmq.LINGER, 0),
-            (zmq.IPV6, ipv6),
-            (zmq.MAXMSGSIZE, FRAME + 64),  # encryption adds 33
-            # In milliseconds: ask whether the other side is there, and wait for an
-            # answer. The last option tells it to the other side.
-            (zmq.HEARTBEAT_IVL, 500),
-            (zmq.HEARTBEAT_TIMEOUT, silent),
-            (zmq.HEARTBEAT_TTL, silent),
-            (zmq.RECONNECT_IVL_MAX, 1000),
-            # Otherwise, the system tries the same address for two minutes, although the
-            # link may be up again, or the name may have another address.
+            (zmq.MAXMSGSIZE, max_bytes + 64),  # encryption adds 33
+            # The protocol bounds what is on its way. With a full queue, a heartbeat on
+            # a broken connection would abort the process, by an assertion of ZeroMQ.
+            (zmq.RCVHWM, 0),
+            # In milliseconds.
+            (zmq.HEARTBEAT_IVL, 1000),
+            (zmq.HEARTBEAT_TIMEOUT, int(1000 * SILENCE)),
+            (zmq.HANDSHAKE_IVL, int(1000 * SILENCE)),
             (zmq.CONNECT_TIMEOUT, 2000),
         ):
-            self.context.setsockopt(option, value)
+            self._context.setsockopt(option, value)
         self._poller = zmq.Poller()
-        self._handlers: dict[Any, Callable[[], object]] = {}
-        self.connections: set[Connection] = set()
-        self._has_refused = False  # somebody with another key
-        self.server: Any = None  # hears what others ask
-        self.listening = ""  # host and port, with the IP address of this machine
-        woken, self._wake = self.context.socket(zmq.PAIR), self.context.socket(zmq.PAIR)
+        self._readers: dict[Any, Callable[[], Any]] = {}
+        self._events: list[WireEvent] = []
+        self._server: Any = None
+        self._accepted: dict[bytes, tuple[int, str]] = {}  # file descriptors and hosts
+        self._probes: list[tuple[float, int]] = []  # a heap of times and descriptors
+        self._resolved: queue.SimpleQueue[tuple[_Dialed, str]] = queue.SimpleQueue()
+        self._dialed: set[_Dialed] = set()
+        self._has_warned_of_key = False
+        woken = self._context.socket(zmq.PAIR)
         woken.bind("inproc://wake")
-        self._wake.connect("inproc://wake")
-        self.watch(woken, woken.recv)
+        self._watch(woken, woken.recv)
+        self._waker = self._context.socket(zmq.PAIR)
+        self._waker.connect("inproc://wake")
+        self._waker_lock = threading.Lock()
 
-    def listen(self, addresses: Sequence[str]) -> Any:
-        """Returns a socket that listens on the first of some addresses that is free."""
-        zmq, server = self.zmq, self.context.socket(self.zmq.ROUTER)
-        # A peer that returns adopts the identity of its dead predecessor.
-        server.setsockopt(zmq.ROUTER_HANDOVER, 1)
-        # If the old connection still exists, asking there would abort this process.
-        server.setsockopt(zmq.HEARTBEAT_IVL, 0)
-        for door, admit in protect_server(server, self.key).items():
-            self.watch(door, admit)
-        refused = server.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
-        self.watch(refused, lambda: self.warn_of_key(self.event_of(refused)))
-        for each in addresses:
-            try:
-                server.bind(f"tcp://{each}")
-                break
-            except zmq.ZMQError:
-                if each == addresses[-1]:
-                    raise
-        endpoint = server.getsockopt_string(zmq.LAST_ENDPOINT)
-        self.listening = endpoint.removeprefix("tcp://")
-        self.server = server
-        return server
+    def listen(self, address: str, *, ipv6: bool = False) -> str:
+        """Listens at a further address, and returns it with its IP address and port.
 
-    def follow_host(self) -> None:
-        """Listens at the new address of this machine, if it has changed."""
-        if self.listening == NOWHERE or "@" in self.listening:
-            return
-        host, port = host_and_port(self.listening, "an address")
-        with contextlib.suppress(OSError, self.zmq.ZMQError):
-            if (new := own_host(self.listening, host)) != host:
-                self.listening = address(new, port)
-                self.server.bind(f"tcp://{self.listening}")
+        Raises:
+          zmq.ZMQError: If the port is taken, or the host is not this machine.
+        """
+        if self._server is None:
+            self._server = server = self._context.socket(zmq.ROUTER)
+            server.setsockopt(zmq.ROUTER_MANDATORY, 1)
+            self._watch(*protect_server(server, self.key))
+            self._watch(server, self._read_server)
+            events = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_DISCONNECTED
+            watcher = server.get_monitor_socket(events)
+            self._watch(watcher, functools.partial(self._read_server_event, watcher))
+        self._server.ipv6 = ipv6 or "[" in address
+        self._server.bind(f"tcp://{address}")
+        return self._server.getsockopt_string(zmq.LAST_ENDPOINT).removeprefix("tcp://")
 
-    def reply(self, *frames: Any) -> None:
-        """Sends frames to the peer whose identity is the first one, if it is there."""
-        with contextlib.suppress(self.zmq.Again):
-            self.server.send_multipart(frames, self.zmq.NOBLOCK, copy=False)
+    def dial(self, address: str) -> Connection:
+        connection = _Dialed(address)
+        self._dialed.add(connection)
+        if _addresses.is_numeric(address):
+            self._connect(connection, address)
+        else:
+            # ZeroMQ would look up the name in the thread that serves all connections.
+            name = "decentral_jax name lookup"
+            look_up = functools.partial(self._look_up, connection)
+            threading.Thread(target=look_up, name=name, daemon=True).start()
+        return connection
 
-    def watch(self, socket: Any, handler: Callable[[], object]) -> None:
-        """Calls a function whenever a socket has received something."""
-        self._handlers[socket] = handler
-        self._poller.register(socket, self.zmq.POLLIN)
+    def send(self, connection: Connection, frames: Sequence[Data]) -> None:
+        if not isinstance(connection, _Dialed):
+            self._try_send(self._server, [connection, *frames])
+        elif connection.socket:
+            self._try_send(connection.socket, frames)
 
-    def warn_of_key(self, event: Mapping[str, Any]) -> None:
-        """Warns once if a connection failed because the other side has another key."""
-        keys = "the other side does not have its" if self.key else "only others have a"
-        differ = (
-            self.zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH,
-            self.zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC,
-        )
-        if event["value"] in differ and not self._has_refused:
-            self._has_refused = True
-            logger.warning(
-                "peer %d refuses a connection, because %s %s: start all peers with the "
-                "same one",
-                self._index,
-                keys,
-                KEY,
-            )
+    def close(self, connection: Connection) -> None:
+        assert isinstance(connection, _Dialed)
+        self._dialed.discard(connection)
+        if connection.socket:
+            connection.socket.disable_monitor()
+            for socket in connection.monitor, connection.socket:
+                del self._readers[socket]
+                self._poller.unregister(socket)
+                socket.close()
+            connection.socket = None
+
+    def close_all(self, seconds: float) -> None:
+        """Ends everything. Messages that are not sent yet get some seconds."""
+        for connection in [x for x in self._dialed if not x.is_open]:
+            self.close(connection)
+        with self._waker_lock:
+            self._context.destroy(linger=int(1000 * seconds))
 
     def wake(self) -> None:
-        """Ends a `poll` of the thread at once. Callers must not overlap."""
-        self._wake.send(b"")
+        """Ends a `poll` at once."""
+        with self._waker_lock:
+            if not self._waker.closed:
+                self._try_send(self._waker, [b""])
 
-    def poll(self, milliseconds: int) -> None:
-        """Waits until something has happened, and calls the functions for it."""
-        for ready, _ in self._poller.poll(milliseconds):
-            # Ignore what no peer sends: whatever its form, it must not end this.
-            with contextlib.suppress(Exception):
-                self._handlers[ready]()
-        now = time.monotonic()
-        for connection in self.connections:
-            if connection.retry < now:
-                connection.reconnect()
+    def poll(self, seconds: float) -> list[WireEvent]:
+        """Waits until something has happened, for some seconds at most."""
+        if self._probes:
+            seconds = min(seconds, self._probes[0][0] - time.monotonic())
+        milliseconds = 0 if self._events else max(0, math.ceil(1000 * seconds))
+        for socket, _ in self._poller.poll(milliseconds):
+            if socket in self._readers:
+                self._readers[socket]()
+        while not self._resolved.empty():
+            connection, numeric = self._resolved.get()
+            if connection in self._dialed:
+                self._connect(connection, numeric)
+        while self._probes and self._probes[0][0] <= time.monotonic():
+            self._probe(heapq.heappop(self._probes)[1])
+        events = self._events
+        self._events = []
+        return events
 
-    def close(self, socket: Any) -> None:
-        """Closes a socket."""
-        del self._handlers[socket]
-        self._poller.unregister(socket)
-        socket.close()
+    def _watch(self, socket: Any, read: Callable[[], Any]) -> None:
+        self._readers[socket] = read
+        self._poller.register(socket, zmq.POLLIN)
 
+    @staticmethod
+    def _try_send(socket: Any, frames: Sequence[Any]) -> bool:
+        """Drops a message if the queue is full. Returns False if the other has gone."""
+        try:
+            for frame in frames[:-1]:
+                socket.send(frame, _MORE)
+            socket.send(frames[-1], _NOW)
+        except zmq.ZMQError as error:
+            if error.errno not in (zmq.EAGAIN, zmq.EHOSTUNREACH):
+                raise
+            return error.errno == zmq.EAGAIN
+        return True
 
-class Connection:
-    """Asks the peer at an address, and notices whether somebody is there.
+    # Dialed connections.
 
-    Calls `take` for each answer, and `notice` when it is connected, or no longer; with
-    `once`, also when it cannot connect at the first attempt.
-    """
+    def _look_up(self, connection: _Dialed) -> None:
+        numeric = ""
+        with contextlib.suppress(OSError):
+            numeric = _addresses.resolve(connection.address)
+        self._resolved.put((connection, numeric))
+        self.wake()
 
-    def __init__(
-        self,
-        sockets: Sockets,
-        address: str,
-        take: Callable[[], object] = lambda: None,
-        notice: Callable[[bool], object] = lambda _: None,
-        identity: str = "",
-        once: bool = False,
-    ):
-        zmq = sockets.zmq
-        self.address = address.rpartition("@")[2]
-        self._sockets, self._notice = sockets, notice
-        self._once = once
-        self.retry = math.inf  # time at which to connect again, unless ZeroMQ does
-        self.socket = sockets.context.socket(zmq.DEALER)
-        protect_client(self.socket, sockets.key)
-        # Do not keep requests for a peer that is gone.
-        self.socket.setsockopt(zmq.IMMEDIATE, 1)
-        if identity:
-            self.socket.setsockopt(zmq.IDENTITY, identity.encode())
-        events = (
+    def _connect(self, connection: _Dialed, numeric: str) -> None:
+        connection.socket = socket = self._context.socket(zmq.DEALER)
+        protect_client(socket, self.key)
+        socket.ipv6 = "[" in numeric
+        connection.monitor = socket.get_monitor_socket(
             zmq.EVENT_HANDSHAKE_SUCCEEDED
             | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
             | zmq.EVENT_DISCONNECTED
             | zmq.EVENT_CONNECT_RETRIED
         )
-        self._monitor = self.socket.get_monitor_socket(events)
-        sockets.watch(self._monitor, self._happened)
-        sockets.watch(self.socket, take)
-        sockets.connections.add(self)
-        self.socket.connect(f"tcp://{self.address}")
+        self._watch(socket, functools.partial(self._read_dialed, connection, BATCH))
+        self._watch(connection.monitor, functools.partial(self._read_event, connection))
+        try:
+            socket.connect(f"tcp://{numeric}")
+        except zmq.ZMQError:  # The name has no address, or the port is 0.
+            self._end(connection)
 
-    def _happened(self) -> None:
-        """Notices that the connection has been established or lost."""
-        zmq = self._sockets.zmq
-        described = self._sockets.event_of(self._monitor)
+    def _read_dialed(self, connection: _Dialed, count: int | None) -> None:
+        for frames in _messages(connection.socket, count):
+            data = [frame.buffer for frame in frames]
+            self._events.append(Arrived(connection, data, connection.address))
+
+    def _read_event(self, connection: _Dialed) -> None:
+        described = monitor.recv_monitor_message(connection.monitor)
         event = described["event"]
-        if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-            self._sockets.warn_of_key(described)
+        if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+            connection.is_open = True
+            self.turned_away.discard(connection.address)
+            self._events.append(Opened(connection))
             return
-        # ZeroMQ does not try again if only one side has a key, or the other is no peer.
-        lost = event == zmq.EVENT_DISCONNECTED
-        self.retry = time.monotonic() + 1 if lost else math.inf
-        if event != zmq.EVENT_CONNECT_RETRIED:
-            self._notice(not lost)
-        elif self._once:
-            self._notice(False)
+        if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
+            self._warn_of_key(described["value"])
+        if event != zmq.EVENT_CONNECT_RETRIED and not connection.is_open:
+            self.turned_away.add(connection.address)
+        self._end(connection)
 
-    def send(self, message: object) -> bool:
-        """Sends a message, unless there is no connection that takes it at once."""
-        with contextlib.suppress(self._sockets.zmq.Again):
-            self.socket.send(json.dumps(message).encode(), self._sockets.zmq.NOBLOCK)
-            return True
-        return False
+    def _end(self, connection: _Dialed) -> None:
+        self._read_dialed(connection, None)
+        self.close(connection)
+        self._events.append(Closed(connection))
 
-    def reconnect(self) -> None:
-        """Connects again."""
-        self.retry = math.inf
-        self.socket.disconnect(f"tcp://{self.address}")
-        self.socket.connect(f"tcp://{self.address}")
+    # Accepted connections.
 
-    def close(self) -> None:
-        """Disconnects for good."""
-        self._sockets.connections.remove(self)
-        self.socket.disable_monitor()
-        self._sockets.close(self._monitor)
-        self._sockets.close(self.socket)
+    def _read_server(self, count: int | None = BATCH) -> None:
+        for first, *frames in _messages(self._server, count):
+            routing_id = first.bytes
+            if routing_id not in self._accepted:
+                host = frames[0].get("Peer-Address").removeprefix("::ffff:")
+                self._accepted[routing_id] = frames[0].get(zmq.SRCFD), host
+            _, host = self._accepted[routing_id]
+            data = [frame.buffer for frame in frames]
+            self._events.append(Arrived(routing_id, data, host))
+
+    def _read_server_event(self, watcher: Any) -> None:
+        described = monitor.recv_monitor_message(watcher)
+        if described["event"] != zmq.EVENT_DISCONNECTED:
+            self._warn_of_key(described["value"])
+            return
+        # The event names only a file descriptor, which a new connection may have by
+        # now. An ended connection refuses messages, but only after a moment.
+        for seconds in PROBES:
+            probe = time.monotonic() + seconds, int(described["value"])
+            heapq.heappush(self._probes, probe)
+
+    def _probe(self, descriptor: int) -> None:
+        suspects = [x for x, (fd, _) in self._accepted.items() if fd == descriptor]
+        for routing_id in suspects:
+            if not self._try_send(self._server, [routing_id, b""]):
+                self._read_server(None)  # its last messages
+                del self._accepted[routing_id]
+                self._events.append(Closed(routing_id))
+
+    def _warn_of_key(self, error_code: int) -> None:
+        """Warns once if a handshake fails because the other side has another key."""
+        of_keys = (
+            zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH,
+            zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC,
+        )
+        if error_code not in of_keys or self._has_warned_of_key:
+            return
+        self._has_warned_of_key = True
+        if self.key:
+            problem = (
+                f"the other side does not have its {KEY}: start all peers with the "
+                "same one"
+            )
+        else:
+            problem = (
+                f"only others have a {KEY}, or they speak version 1 of the peers' "
+                f"protocol, and this peer version {VERSION}: start all peers with the "
+                "same key, and the same version of decentral_jax"
+            )
+        logger.warning("peer %d refuses a connection, because %s", self._index, problem)
+
+
+def _messages(socket: Any, count: int | None) -> Iterator[list[Any]]:
+    """Yields the frames of the messages that have arrived; of `count` at most."""
+    while count is None or (count := count - 1) >= 0:
+        try:
+            frames = [socket.recv(_NOW, copy=False)]
+        except zmq.Again:
+            return
+        while frames[-1].more:
+            frames.append(socket.recv(copy=False))
+        yield frames

@@ -7,7 +7,7 @@ import logging
 import os
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import jax
@@ -16,7 +16,7 @@ from decentral_jax._core import jax_private
 from decentral_jax._core.checks import check_interval
 from decentral_jax._core.version import __version__
 from decentral_jax._core.wording import counted
-from decentral_jax.processes import _watch
+from decentral_jax.processes import _reach, _watch
 from decentral_jax.processes._environment import (
     TIMEOUT,
     found_options,
@@ -74,6 +74,8 @@ def initialize(timeout: float | None = None, **options: Any) -> None:
       ValueError: If this process knows its number but not the address of process 0, or
         the processes have different versions of JAX or of this library.
       TimeoutError: If a process does not arrive in time.
+      ConnectionError: If processes on CPUs reach process 0, but not each other, as
+        behind routers. On GPUs, which may use another network, a warning says so.
       RuntimeError: If JAX has already started, for example to create an array or to
         open a logger of `dj.metrics`, or this function has already been called.
 
@@ -90,12 +92,17 @@ def initialize(timeout: float | None = None, **options: Any) -> None:
     options = found_options({**given_numbers(), **options})
     if not options:
         return  # A single process.
-    _connect(options, patience())
+    host = _connect(options, patience())
     agree("versions", {"jax": jax.__version__, "decentral_jax": __version__})
+    if host is not None and jax.default_backend() != "tpu":
+        _check_reach(host)
 
 
-def _connect(options: dict[str, Any], seconds: float) -> None:
-    """Connects to the others, which a watch and JAX do; `options` are complete."""
+def _connect(options: dict[str, Any], seconds: float) -> str | None:
+    """Connects to the others, which a watch and JAX do; `options` are complete.
+
+    Returns the address of this machine for collectives, or None if it is alone.
+    """
     if jax_private.has_started():
         raise RuntimeError(
             "initialize must be called before JAX starts, but JAX has already started: "
@@ -135,6 +142,47 @@ def _connect(options: dict[str, Any], seconds: float) -> None:
                 "ignoring the compilation cache: JAX cannot use it on CPU hosts"
             )
         jax.config.update("jax_enable_compilation_cache", False)
+    return host
+
+
+def _check_reach(host: str) -> None:
+    """Raises or warns, in all processes, if some cannot connect to each other."""
+    rank = jax.process_index()
+    processes = jax.process_count()
+
+    def share(name: str, value: Any, ranks: Iterable[int]) -> dict[int, Any]:
+        _set(f"reach/{name}/{rank}", json.dumps(value))
+        seconds = patience() + _reach.SECONDS
+        texts = {j: _get(f"reach/{name}/{j}", seconds) for j in ranks}
+        if missing := [j for j, text in texts.items() if text is None]:
+            raise TimeoutError(
+                f"process {missing[0]} has stopped in initialize: check whether it is "
+                f"slow or has ended, or set {TIMEOUT} to a larger number."
+            )
+        return {j: json.loads(text or "") for j, text in texts.items()}
+
+    own = _reach.unreached(rank, processes, host, share)
+    found = share("unreached", [*own.items()], range(processes if rank == 0 else 0))
+    failed = {(i, j): at for i, others in found.items() for j, at in others}
+    # Of two processes, only one connects, so one direction may be enough.
+    worst = max(failed, key=lambda pair: pair[::-1] in failed, default=None)
+    verdict = worst and [*worst, failed[worst], worst[::-1] in failed]
+    if (verdict := tell_all("reach/verdict", lambda: verdict)) is None:
+        return
+    source, target, target_host, is_mutual = verdict
+    problem = (
+        f"process {source} cannot connect to process {target}, whose address is "
+        f"{target_host}"
+    )
+    remedy = (
+        "put the machines into one private network, such as a VPN, and open its "
+        "firewall for all ports, or use dj.sites or dj.peers, which work behind routers"
+    )
+    uses_gloo = jax.config.values.get("jax_cpu_collectives_implementation") == "gloo"
+    if is_mutual and uses_gloo and jax.default_backend() == "cpu":
+        raise ConnectionError(f"{problem}, so the first exchange would hang: {remedy}.")
+    if rank == 0:
+        logger.warning("%s. If the first exchange hangs, %s", problem, remedy)
 
 
 def agree(what: str, value: object) -> None:

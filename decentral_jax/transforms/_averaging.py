@@ -28,7 +28,6 @@ from decentral_jax._core.numbers import (
     wide,
     wide_copy,
     widest,
-    with_dtypes_of,
 )
 from decentral_jax._core.states import covered
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
@@ -36,6 +35,7 @@ from decentral_jax.mixing import average, mix
 from decentral_jax.topology import AnyTopology, check_topology
 from decentral_jax.transforms._checked import check_exchange, checked
 from decentral_jax.transforms._fragments import Fragment, check_rows, check_turns
+from decentral_jax.transforms._outer_step import displacement, outer_step
 from decentral_jax.transforms._stacks import Elementwise, Stacks, on_leaves
 
 __all__ = [
@@ -216,7 +216,7 @@ def average_parameters(
     if outer is None:
         outer = optax.identity() if plain else Elementwise(*optax.sgd(1.0))
     check_optimizer("outer", outer)
-    outer_step = _exchange(exchange, outer, topology, wire_dtype, axis_name)
+    exchanging = _exchange(exchange, outer, topology, wire_dtype, axis_name)
     stacks_outer = all(isinstance(t, Elementwise) for t in (exchange or outer, outer))
     kind = PeriodicAveragingState if exchange is None else ExchangeState
     parts = [Fragment(number, fragments) for number in range(fragments)]
@@ -229,7 +229,7 @@ def average_parameters(
         start, states = (), ((),) * fragments
         if not plain:
             start = jax.tree.map(wide_copy, params)
-            states = tuple(outer_step.init(part.take(start)) for part in parts)
+            states = tuple(exchanging.init(part.take(start)) for part in parts)
         return kind(jnp.zeros([], jnp.int32), start, states, covered(params))
 
     def update_fn(
@@ -238,7 +238,7 @@ def average_parameters(
         count = advance(state.count, period * rounds)
         earlier = (count - 1) // period  # exchanges of each part
         weight = _weight_of_worker(active, worker_weight)
-        exchanged = partial(outer_step.update, number=earlier, weight=weight)
+        exchanged = partial(exchanging.update, number=earlier, weight=weight)
         rule = _Rule(exchanged, blend if blends else None)
 
         def of_parts(act, later=0):
@@ -401,11 +401,9 @@ class _Rule(NamedTuple):
         """Moves the common model by the mean of the workers' displacements."""
 
         # Send how far this worker has moved from the common model, instead of its
-        # parameters: half precision then rounds only the small difference. All workers
-        # started from `start`, cast to the dtype of the parameters.
-        def displacement(z, p, u):
-            return (wide(z.astype(p.dtype)) - wide(p) - wide(u)).astype(p.dtype)
+        # parameters: half precision then rounds only the small difference.
+        def sent(z, p, u):
+            return (displacement(z, p) - wide(u)).astype(p.dtype)
 
-        moved = jax.tree.map(displacement, start, params, updates)
-        change, new = self.exchange(moved, state, start)
-        return optax.apply_updates(start, change), with_dtypes_of(new, state)
+        moved = jax.tree.map(sent, start, params, updates)
+        return outer_step(self.exchange, moved, state, start)

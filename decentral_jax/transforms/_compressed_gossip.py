@@ -207,6 +207,14 @@ def compressed_tracking(
     )
 
 
+def unpublished(arrays: PyTree, public: PyTree, like: PyTree) -> PyTree:
+    """Returns what a public copy lacks, in the dtypes of `like`, to be compressed.
+
+    A later difference includes whatever the cast and the compression lose.
+    """
+    return sendable(jax.tree.map(jnp.subtract, arrays, public), like)
+
+
 def _round(
     topology: Topology, compressor: Codec, rate: Any, seed: int, axis_name: AxisName
 ) -> Callable[..., tuple[PyTree, PyTree, PyTree]]:
@@ -223,9 +231,7 @@ def _round(
     check_axis_name(axis_name)
 
     def one_round(arrays, like, state, active):
-        # A later difference includes whatever the cast loses.
-        differences = jax.tree.map(jnp.subtract, arrays, state.public)
-        differences = sendable(differences, like)
+        differences = unpublished(arrays, state.public, like)
         axis = WorkerAxis.bind(axis_name)
         payloads: Any
         key = axis.step_key(seed, state.count)

@@ -9,7 +9,7 @@ import numpy as np
 import optax
 
 from decentral_jax._core.checks import check_axis_name, check_int, check_interval
-from decentral_jax._core.numbers import advance, cast_like, fitted, wide
+from decentral_jax._core.numbers import PyTree, advance, cast_like, fitted, wide, widest
 from decentral_jax._core.states import covered
 from decentral_jax._exchange.axis import AxisName
 from decentral_jax._exchange.gossip import bind, gossip_round, mix_decoded
@@ -62,22 +62,28 @@ def clipped_gossip(
 
         def clipped_difference(other):
             difference = jax.tree.map(lambda y, x: wide(y) - x, other, own)
-            # That of all leaves, or of the parts that a device holds.
-            norms = [jnp.linalg.norm(d.ravel()) for d in jax.tree.leaves(difference)]
-            if not norms:
-                return difference
-            norm = jnp.linalg.norm(jnp.stack(norms))
-            # If any entry is not finite, neither is the norm.
-            limit = fitted(tau, norm)
-            scale = limit / jnp.maximum(norm, limit)
-            return jax.tree.map(
-                lambda d: jnp.where(jnp.isfinite(norm), d * scale.astype(d.dtype), 0),
-                difference,
-            )
+            return clipped(difference, tau)
 
         return mix_decoded(sent, clipped_difference, topology, axis_name, step)
 
     return _robust("clipped_gossip", change, topology.period)
+
+
+def clipped(difference: PyTree, radius: float | jax.Array) -> PyTree:
+    """Shortens the difference of two models to a radius; to 0 if it is not finite."""
+    # That of all leaves, or of the parts that a device holds.
+    norms = [jnp.linalg.norm(d.ravel()) for d in jax.tree.leaves(difference)]
+    if not norms:
+        return difference
+    dtype = widest(norms)
+    norm = jnp.linalg.norm(jnp.stack([x.astype(dtype) for x in norms]))
+    # If any entry is not finite, neither is the norm.
+    limit = fitted(radius, norm)
+    scale = limit / jnp.maximum(norm, limit)
+    return jax.tree.map(
+        lambda d: jnp.where(jnp.isfinite(norm), d * scale.astype(d.dtype), 0),
+        difference,
+    )
 
 
 def trimmed_gossip(

@@ -20,9 +20,9 @@ FLOORS = [
     "topology traces processes _programs",
     "_exchange communication launch",
     "compression mixing faults traffic",
-    "evaluation peers",
+    "evaluation",
     "transforms workers",
-    "algorithms checkpoints data metrics testing",
+    "algorithms checkpoints data metrics peers testing",
     "engine sites _hardware __init__",
     "planning v0_1 __main__",
 ]

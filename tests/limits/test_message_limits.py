@@ -1,21 +1,13 @@
 """Listeners ignore messages that are too large, too deep, or malformed, and go on."""
 
 import contextlib
-import json
 import socket
 import threading
 import time
-import types
 from concurrent.futures import ThreadPoolExecutor
 
-import numpy as np
 import pytest
-import zmq
 
-from decentral_jax.peers import __main__ as command
-from decentral_jax.peers import _links, _presence
-from decentral_jax.peers._messages import FRAME, Answer, Request
-from decentral_jax.peers._offers import Offers, Snapshot
 from decentral_jax.planning import _reach
 from decentral_jax.processes import _rendezvous, _watch
 from decentral_jax.processes._rendezvous import MAX_MESSAGE_BYTES, encoded, received
@@ -140,59 +132,3 @@ def test_a_job_ends_with_a_readable_reason(data, reason, capfd):
             watch._receive(1)
     watch._explain()
     assert reason in capfd.readouterr().err
-
-
-def test_a_deep_header_of_a_model_is_refused():
-    with pytest.raises(ValueError, match="limit of 200 levels"):
-        Answer.read(DEEP)
-
-
-def test_a_model_travels_if_the_header_of_its_changes_is_too_long():
-    offers, model = Offers(0, "name"), [np.zeros(10**6, np.uint8)]
-    for step in range(11):
-        offers.add(Snapshot(step, model, [np.zeros(1, np.uint8)] * 10_000))
-    for held, is_change in (9, True), (0, False):
-        header, *_ = offers.answer(Request(10, 10, offers.process, held, "name"))
-        assert len(header) <= FRAME
-        answer = Answer.read(header)
-        assert (answer.is_change, answer.sent) == (is_change, [10])
-
-
-def test_the_list_of_many_peers_fits_into_a_frame():
-    address = f"{2**31}-999@[{':'.join(['ffff'] * 8)}]:65535"
-    sockets = types.SimpleNamespace(listening=address)
-    presence = _presence.Presence(sockets, 0, [], lambda *_: None)
-    presence.learn({str(2**31 + i): (address, 10**9) for i in range(5000)})
-    assert next(iter(presence.known())) == 0
-    assert len(json.dumps(presence.known())) <= FRAME
-
-
-def test_a_peer_with_too_many_metrics_says_so(monkeypatch):
-    monkeypatch.setattr(_links, "MAX_STATE_BYTES", 1000)
-    links = _links.Links(0, {0: f"{HOST}:0"}, None, "name", [4])
-    links.shown["metrics"] = {str(i): 0.5 for i in range(1000)}
-    state = json.loads(links._state())
-    links.close({}, 0)
-    assert state["metrics"] == {"metrics, too many to show": 1000}
-
-
-def test_the_table_of_peers_ignores_what_is_not_a_state(caplog):
-    state = {"peer": 0, "step": 3, "received": 0, "metrics": {}, "neighbors": {}}
-    changes = {"step": "[/]"}, {"received": 10**400}, {"metrics": {"a": []}}
-    strange = [DEEP, b"[]", *(json.dumps(state | x).encode() for x in changes)]
-    with zmq.Context() as context, context.socket(zmq.ROUTER) as server:
-        server.rcvtimeo = 10_000
-        observer = command.Observer(
-            [f"{HOST}:{server.bind_to_random_port(f'tcp://{HOST}')}"]
-        )
-        try:
-            assert observer.states(0) == {}
-            # Only the first question surely arrives: the observer queues at most one.
-            asker, _ = server.recv_multipart()
-            for answer in *strange, json.dumps(state).encode():
-                server.send_multipart([asker, answer])
-                assert observer.states(10) == ({} if answer in strange else {0: state})
-        finally:
-            observer._context.destroy()
-    (warning,) = caplog.messages
-    assert "not the state of a peer: it is nested deeper" in warning

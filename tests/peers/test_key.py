@@ -13,39 +13,24 @@ import zmq
 
 import decentral_jax as dj
 from decentral_jax import launch
-from decentral_jax.peers.__main__ import Observer, main
+from decentral_jax.peers.__main__ import main
 from decentral_jax.peers._key import key_pair
-from decentral_jax.peers._links import Links
-from decentral_jax.peers._offers import Snapshot
-from decentral_jax.peers._sockets import Connection, Sockets
+from decentral_jax.peers._observer import Observer
 
 KEY = "DECENTRAL_JAX_KEY"
 KEYS = {"none": None, "one": "1a" * 32, "other": "2b" * 32}
-# More than a frame, and easy to find in what travels.
-MARK = b"these are the weights"
-MODEL = np.frombuffer(MARK * 20_000, np.uint8)
+PAIR = dj.topology.complete(2)
+# Finite numbers in more than a frame, and easy to find in what travels.
+MARK = b"these are weights..."
+MODEL = np.frombuffer(MARK * 20_000, np.float32)
+
+pytestmark = pytest.mark.usefixtures("real_sockets")
 
 
 def set_key(monkeypatch, name):
     monkeypatch.delenv(KEY, raising=False)
     if KEYS[name] is not None:
         monkeypatch.setenv(KEY, KEYS[name])
-
-
-def linked(index, addresses, step=-1):
-    """Returns the links of one of two peers, which asks for the other one's model."""
-    seen = dict(enumerate(addresses))
-    links = Links(index, seen, None, "model", [MODEL.nbytes])
-    links.offer(Snapshot(step, [MODEL]), {1 - index: step})
-    return links
-
-
-def arrived(links, seconds=20):
-    """Returns whether the neighbor's model arrives."""
-    found = links.wait(lambda steps: bool(steps), seconds)
-    # A second request may find nothing new.
-    arrays = [array for [(_, first), *_] in found.values() for array in first]
-    return all((array == MODEL).all() for array in arrays) and found
 
 
 def eavesdropped(target, heard):
@@ -71,17 +56,18 @@ def eavesdropped(target, heard):
 
 @pytest.mark.parametrize("name", ["none", "one"])
 def test_an_eavesdropper_reads_nothing_with_a_key(monkeypatch, name):
+    """Only one of the peers reaches the other, and that is enough for both."""
     set_key(monkeypatch, name)
-    addresses, heard = launch._free_addresses(2), []
-    first = linked(0, addresses)
-    second = linked(1, [eavesdropped(addresses[0], heard), addresses[1]])
-    assert arrived(first)
-    assert arrived(second)
-    for links in (first, second):
-        links.close({}, 0)
+    addresses, heard = launch._free_addresses(3), []
+    given = {"index": 0, "addresses": [addresses[0], addresses[2]], "meet": 0.0}
+    with dj.peers.Peer(MODEL, PAIR, **given) as first:
+        seen = [eavesdropped(addresses[0], heard), addresses[1]]
+        with dj.peers.Peer(MODEL, PAIR, index=1, addresses=seen) as second:
+            for pending in first.start(MODEL), second.start(0 * MODEL):
+                np.testing.assert_allclose(pending.mixed(), MODEL / 2)
     text = b"".join(heard)
-    assert len(text) > MODEL.nbytes
-    assert [word in text for word in (MARK, b"model")] == [name == "none"] * 2
+    assert len(text) > 2 * MODEL.nbytes
+    assert [word in text for word in (MARK, b"Request")] == [name == "none"] * 2
 
 
 def test_strangers_get_nothing_and_disturb_nobody(monkeypatch):
@@ -132,6 +118,13 @@ def test_strangers_get_nothing_and_disturb_nobody(monkeypatch):
     assert answers == [0, 0, 0]
 
 
+def wait_until(condition):
+    limit = time.monotonic() + 20
+    while not condition():
+        assert time.monotonic() < limit
+        time.sleep(0.01)
+
+
 @pytest.mark.parametrize(
     ("names", "reasons"),
     [
@@ -142,39 +135,46 @@ def test_strangers_get_nothing_and_disturb_nobody(monkeypatch):
 )
 def test_peers_with_other_keys_say_so(monkeypatch, caplog, names, reasons):
     """They exchange models as soon as the keys are the same."""
-    addresses, links = launch._free_addresses(2), []
-    for i, name in enumerate(names):
-        set_key(monkeypatch, name)
-        links.append(linked(i, addresses))
+    addresses = launch._free_addresses(2)
     expected = [
         f"peer {i} refuses a connection, because {reason} {KEY}"
         for i, reason in enumerate(reasons)
     ]
-    limit = time.monotonic() + 20
-    while not all(text in caplog.text for text in expected):
-        assert time.monotonic() < limit, caplog.text
-        assert not any(arrived(each, 0.05) for each in links)
-    links[1].close({}, 0)
-    set_key(monkeypatch, names[0])
-    links[1] = linked(1, addresses)
-    assert arrived(links[0])
-    assert arrived(links[1])
-    for each in links:
-        each.close({}, 0)
+
+    def peer(i, name, meet):
+        set_key(monkeypatch, name)
+        return dj.peers.Peer(np.zeros(2), PAIR, index=i, addresses=addresses, meet=meet)
+
+    with peer(0, names[0], 0.0) as first:
+        with peer(1, names[1], 0.0):
+            wait_until(lambda: all(text in caplog.text for text in expected))
+        with peer(1, names[0], 30.0) as second:
+            for pending in first.start(np.zeros(2)), second.start(np.ones(2)):
+                np.testing.assert_array_equal(pending.mixed(), 0.5)
     assert [caplog.text.count(text) for text in expected] == [1, 1]
+
+
+def test_a_newcomer_with_another_key_is_told_of_it(monkeypatch, caplog):
+    """ZeroMQ tells the reason only to the side that listens."""
+    [address] = reserved = launch._free_addresses(1)
+    set_key(monkeypatch, "one")
+    with dj.peers.Peer(np.zeros(2), join=reserved, meet=0.0):
+        set_key(monkeypatch, "other")
+        dj.peers.Peer(np.zeros(2), join=address, meet=1.5).close()
+    assert (
+        f"{address} ends each connection, as a peer with another {KEY}" in caplog.text
+    )
 
 
 def test_only_with_the_key_can_peers_be_watched(monkeypatch):
     set_key(monkeypatch, "one")
     given = {"index": 0, "addresses": launch._free_addresses(1)}
     with dj.peers.Peer(np.zeros(2), dj.topology.complete(1), **given) as peer:
-        for name, step in (("none", None), ("other", None), ("one", 0)):
+        for name in KEYS:
             set_key(monkeypatch, name)
-            observer = Observer([peer.address])
-            states = observer.states(10 if name == "one" else 0.5)
-            assert [state["step"] for state in states.values()] == [step] * bool(states)
-            assert bool(states) == (name == "one")
-            observer._context.destroy()
+            with Observer([peer.address]) as observer:
+                steps = [state["step"] for state in observer.states(10).values()]
+            assert steps == [0] * (name == "one")
 
 
 @pytest.mark.parametrize("text", ["", "secret", "1a" * 31, "1g" * 32, "1a" * 33])
@@ -200,22 +200,3 @@ def test_the_command_prints_new_keys(monkeypatch, capsys):
     assert one != two
     monkeypatch.setenv(KEY, f"{one}\n")
     assert key_pair()
-
-
-@pytest.mark.parametrize("names", [("one", "none"), ("none", "one")], ids=str)
-def test_a_peer_that_nobody_can_reach_warns_of_its_key(monkeypatch, caplog, names):
-    """It never sees the connections of others, only that its own ones fail."""
-    server, client = [
-        set_key(monkeypatch, name) or Sockets(i, ipv6=False, silence=1.0)
-        for i, name in enumerate(names)
-    ]
-    listening = server.listen(["127.0.0.1:*"])
-    endpoint = listening.getsockopt_string(zmq.LAST_ENDPOINT)
-    Connection(client, endpoint.removeprefix("tcp://"))
-    limit = time.monotonic() + 20
-    while "peer 1 refuses a connection" not in caplog.text:
-        assert time.monotonic() < limit, caplog.text
-        for each in (server, client):
-            each.poll(50)
-    for each in (server, client):
-        each.context.destroy(linger=0)

@@ -12,8 +12,16 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from decentral_jax import launch
-from tests.peers.test_peers import PAIRS, RING, TARGETS, N, in_lock_step, together
+from tests.peers.together import (
+    ALONE,
+    PAIRS,
+    RING,
+    TARGETS,
+    N,
+    in_lock_step,
+    new_addresses,
+    together,
+)
 
 COMPLETE, PERIOD, EXCHANGES = dj.topology.complete(N), 5, 6
 OUTER = optax.sgd(0.7, momentum=0.6, nesterov=True)
@@ -60,7 +68,7 @@ def go_on(peer, x, seen, done):
 @pytest.mark.parametrize("how", ["killed", "stopped"])
 def test_a_peer_that_was_away_continues_with_the_others(how):
     """The program does nothing for it. The trace tells of it."""
-    addresses, n = launch._free_addresses(3), 3
+    addresses, n = new_addresses(3), 3
     far, back = threading.Barrier(n), threading.Event()
     make = functools.partial(
         dj.peers.Peer,
@@ -104,7 +112,7 @@ def test_a_peer_that_was_away_continues_with_the_others(how):
 def test_peers_that_join(monkeypatch):
     """One comes later. Each pair takes the same outer steps."""
     monkeypatch.setenv("DECENTRAL_JAX_KEY", "1a" * 32)
-    [address] = launch._free_addresses(1)
+    [address] = new_addresses(1)
     begun, end = threading.Event(), threading.Event()
 
     def run(is_late):
@@ -189,17 +197,44 @@ def test_learns_with_compressed_changes(topology, compressor):
 
 
 def test_weights_of_models():
-    """On each edge of a ring, they share what they move."""
+    """On a complete graph, one exchange gives the weighted mean, and elsewhere many."""
     weights = np.array([1.0, 2.0, 3.0, 0.5])
 
-    def program(peer, i):
-        return peer.start({"x": jnp.full(5, float(i))}, weight=weights[i]).mixed()["x"]
+    def program(peer, i, steps):
+        x = {"x": jnp.full(5, float(i))}
+        for _ in range(steps):
+            x = peer.start(x, weight=weights[i]).mixed()
+        return x["x"]
 
-    for topology in (COMPLETE, RING):
-        shares = topology.matrix * weights
-        shares /= shares.sum(1, keepdims=True)
-        found = np.array(together(program, topology=topology))
-        np.testing.assert_allclose(found[:, 0], shares @ np.arange(4), rtol=1e-6)
+    mean = np.average(np.arange(4), weights=weights)
+    for topology, steps in (COMPLETE, 1), (RING, 50), (PAIRS.lazy(0.8), 70):
+        found = together(functools.partial(program, steps=steps), topology=topology)
+        np.testing.assert_allclose(found, mean, rtol=1e-3)
+
+
+def test_weights_count_alike_if_a_peer_is_missing():
+    def program(peer, i):
+        x = {"x": jnp.full(5, float(i))}
+        for _ in range(30 * (i < 2)):
+            x = peer.start(x, weight=1 + 8 * i).mixed()
+        return x["x"]
+
+    found = together(program, topology=dj.topology.complete(3))
+    np.testing.assert_allclose(found[:2], 0.9, rtol=1e-3)
+
+
+def test_a_small_radius_moves_a_large_model_in_half_precision():
+    """Each entry's share of the move is less than half its precision."""
+
+    def program(peer, i):
+        x = jnp.full(10_000, 1.0 + 0.5 * i, jnp.bfloat16)
+        for _ in range(20):
+            x = peer.start(x).mixed()
+        return x.astype(jnp.float32).mean()
+
+    zeros, pair = jnp.zeros(10_000, jnp.bfloat16), dj.topology.complete(2)
+    found = together(program, topology=pair, params=zeros, radius=0.3)
+    np.testing.assert_allclose(found, [1.03, 1.47], atol=2e-3)
 
 
 def test_a_model_far_away_is_clipped():
@@ -241,13 +276,92 @@ def test_a_peer_can_be_ignored():
     np.testing.assert_allclose(found, 1.5, rtol=1e-5)
 
 
-def test_what_a_replay_does_not_know_is_not_recorded(tmp_path):
-    for options in ({"outer": OUTER}, {"radius": 1.0}):
-        with pytest.raises(ValueError, match="with a compressor, outer, or radius"):
-            together(lambda *_: None, record=tmp_path, **options)
+def test_weights_are_not_recorded(tmp_path):
+    with (
+        dj.peers.Peer(jnp.zeros(1), record=tmp_path, **ALONE) as peer,
+        pytest.raises(ValueError, match="weight must be 1 with record"),
+    ):
+        peer.start(peer.params, weight=2.0)
 
-    def program(peer, i):
-        with pytest.raises(ValueError, match="weight must be 1 with record"):
-            peer.start(peer.params, weight=2.0)
 
-    together(program, topology=dj.topology.complete(1), record=tmp_path)
+def run_alone(outer, x, first, last, state=None):
+    """Returns the models after each exchange, and the last outer state."""
+    models = [x]
+    with dj.peers.Peer(jnp.zeros(2), outer=outer, **ALONE) as peer:
+        peer.step = first
+        if state is not None:
+            peer.outer_state = state
+        while peer.step < last:
+            models.append(peer.start(models[-1] + 1).mixed())
+        return models, peer.outer_state
+
+
+def test_a_saved_outer_state_continues_the_run():
+    outer = optax.sgd(optax.linear_schedule(0.7, 0.1, 10), momentum=0.9, nesterov=True)
+    whole, _ = run_alone(outer, jnp.zeros(2), 0, 10)
+    first, state = run_alone(outer, jnp.zeros(2), 0, 5)
+    second, _ = run_alone(outer, first[-1], 5, 10, jax.device_get(state))
+    np.testing.assert_array_equal(second, whole[5:])
+    with pytest.raises(ValueError, match="outer_state must have the shapes"):
+        run_alone(OUTER, first[-1], 5, 10, state)
+    with pytest.raises(ValueError, match="must be None for a peer without outer"):
+        run_alone(None, first[-1], 5, 10, state)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("sgd", [optax.sgd, optax.inject_hyperparams(optax.sgd)])
+def test_an_outer_schedule_follows_the_step_without_a_state(sgd):
+    models, _ = run_alone(sgd(optax.linear_schedule(1.0, 0.0, 10)), jnp.zeros(2), 7, 10)
+    np.testing.assert_allclose(np.diff(models, axis=0)[1:, 0], [0.2, 0.1], atol=1e-6)
+
+
+@pytest.mark.parametrize("other", ["same", "with a key", "another"])
+def test_a_newcomer_gets_the_model_and_the_momentum(other):
+    """With another outer optimizer, it gets the model only."""
+    addresses, turn = new_addresses(2), threading.Barrier(2)
+    first = OUTER
+    if other == "with a key":
+        keeps_a_key = optax.identity()._replace(init=lambda _: jax.random.key(0))
+        first = optax.chain(keeps_a_key, OUTER)
+
+    def run(i):
+        outer = optax.sgd(1.0) if i and other == "another" else first
+        given = {"index": i, "addresses": addresses, "meet": 30.0 * i, "outer": outer}
+        if i:
+            turn.wait(60)
+        with dj.peers.Peer(jnp.zeros(2), dj.topology.complete(2), **given) as peer:
+            x = peer.params
+            for last in 5, 8:
+                while peer.step < last:
+                    x = peer.start(x + 1).mixed()
+                if last == 5 and not i:
+                    turn.wait(60)
+                turn.wait(60)
+            return x, [heard.step for heard in peer.trace]
+
+    with ThreadPoolExecutor(2) as threads:
+        (old, _), (new, steps) = threads.map(run, range(2))
+    assert steps == [5, 5, 6, 7]
+    assert new[0] > 10
+    assert np.allclose(old, new) == (other != "another")
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("topology", "outer", "kappa"),
+    [
+        (COMPLETE, OUTER, "0.5"),
+        (RING, OUTER, "0.37"),
+        (COMPLETE.lazy(0.5), OUTER, None),
+        (RING.lazy(0.37), OUTER, None),
+        (COMPLETE, optax.sgd(optax.constant_schedule(1.0)), None),
+    ],
+)
+def test_fast_mixing_of_compressed_changes_gets_a_warning(
+    topology, outer, kappa, caplog
+):
+    given = {"index": 0, "addresses": new_addresses(N), "meet": 0.0, "outer": outer}
+    codec = dj.compression.sign()
+    dj.peers.Peer(jnp.zeros(2), topology, compressor=codec, **given).close()
+    assert len(caplog.records) == bool(kappa)
+    assert not kappa or f"pass topology.lazy({kappa})" in caplog.text

@@ -1,89 +1,37 @@
 """Peers: equal to D-PSGD if nobody is missing, and alive if somebody is."""
 
-import contextlib
 import functools
-import json
-import os
 import resource
-import signal
-import socket
-import subprocess
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import zmq
 from jax import lax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import decentral_jax as dj
-from decentral_jax import launch
-from decentral_jax.peers.__main__ import Observer
-from decentral_jax.peers._links import Links
+from decentral_jax.peers import _transfers
 from decentral_jax.peers._models import Models, Packing
-from decentral_jax.peers._offers import Snapshot
-from decentral_jax.peers._records import read
-
-N = 4
-RING, PAIRS = dj.topology.ring(N), dj.topology.base_graph(N, 1)
-TARGETS = np.random.default_rng(0).normal(size=(N, 5)).astype(np.float32)
-STEPS = 20
-
-
-def together(program, *, topology=RING, params=None, **options):
-    """Runs `program(peer, i)` for each peer, in threads, and returns the results."""
-    n = topology.num_workers
-    addresses = launch._free_addresses(n)
-    params = {"x": jnp.zeros(5)} if params is None else params
-
-    def run(i):
-        options_i = {k: v[i] if isinstance(v, list) else v for k, v in options.items()}
-        given = {"index": i, "addresses": addresses, "timeout": 60.0, **options_i}
-        with dj.peers.Peer(params, topology, **given) as peer:
-            return program(peer, i)
-
-    with ThreadPoolExecutor(n) as threads:
-        return list(threads.map(run, range(n)))
-
-
-def train(peer, i, steps=STEPS, tx=None):
-    """Trains on 0.5 ||x - target||^2, and returns the parameters."""
-    tx = tx or optax.sgd(0.1, momentum=0.9)
-    params = peer.params
-    state = tx.init(params)
-    while peer.step < steps:
-        pending = peer.start(params)
-        grads = {"x": params["x"] - TARGETS[i]}
-        updates, state = tx.update(grads, state, params)
-        params = optax.apply_updates(pending.mixed(), updates)
-    return np.asarray(params["x"])
-
-
-def in_lock_step(tx, steps, noise=0.0, targets=TARGETS):
-    """Trains workers in one program, as `train` does, and returns their parameters.
-
-    Noise in the gradients, if any, has the shape `[N, steps, 5]`.
-    """
-
-    def alone(target, noise):
-        def step(carry, noise):
-            x, state = carry
-            updates, state = tx.update(x - target + noise, state, x)
-            return (optax.apply_updates(x, updates), state), None
-
-        x = jnp.zeros(5)
-        return lax.scan(step, (x, tx.init(x)), noise)[0][0]
-
-    noise = np.broadcast_to(np.float32(noise), (len(targets), steps, 5))
-    return jax.vmap(alone, axis_name="workers")(targets, noise)
+from decentral_jax.peers._observer import Observer
+from decentral_jax.peers._rule import Rule
+from tests.peers.together import (
+    ALONE,
+    PAIRS,
+    RING,
+    STEPS,
+    TARGETS,
+    N,
+    in_lock_step,
+    new_addresses,
+    together,
+    train,
+)
 
 
 @pytest.mark.parametrize("topology", [RING, PAIRS, dj.topology.complete(N)], ids=str)
@@ -136,7 +84,7 @@ def test_public_models_stay_equal_when_a_peer_misses_changes(staleness):
     One peer pauses, is then replaced by another object, and pauses again.
     """
     far, end = threading.Barrier(N), threading.Barrier(N)
-    addresses = launch._free_addresses(N)
+    addresses = new_addresses(N)
     make = functools.partial(
         dj.peers.Peer,
         {"x": jnp.zeros(200)},
@@ -176,90 +124,9 @@ def test_public_models_stay_equal_when_a_peer_misses_changes(staleness):
     np.testing.assert_allclose(found, found[:1].repeat(N, axis=0), atol=1e-3)
 
 
-def test_a_change_that_arrives_twice_counts_once():
-    """A peer asks again if the connection breaks, although the answer may be there."""
-    addresses = dict(enumerate(launch._free_addresses(2)))
-    model, change = np.zeros(3, np.uint8), np.ones(3, np.uint8)
-    with zmq.Context() as context, context.socket(zmq.ROUTER) as neighbor:
-        neighbor.bind(f"tcp://{addresses[1]}")
-        links = Links(0, addresses, None, "model", [3], [3])
-        links.offer(Snapshot(0, [model]), {1: 0})
-        identity, _ = neighbor.recv_multipart()
-        answers = [
-            ([7, 0, False, 0, [], [3]], model),
-            ([7, 2, True, 0, [2], [3]], change),
-            ([7, 2, True, 0, [2], [3]], change),
-            ([7, 3, True, 2, [3], [3]], change),
-        ]
-        for head, array in answers:
-            message = [identity, json.dumps([1, "model", *head]).encode(), array]
-            neighbor.send_multipart(message)
-        found = links.wait(lambda steps: steps.get(1) == 3, 10)
-        links.close({}, 0)
-    assert [(answer.step, answer.is_change) for answer, _ in found[1]] == [
-        (0, False),
-        (2, True),
-        (3, True),
-    ]
-
-
-@pytest.mark.parametrize("is_change", [False, True])
-def test_messages_that_do_not_fit_are_dropped(caplog, is_change):
-    """The peer goes on, and takes the next one that fits."""
-    addresses = dict(enumerate(launch._free_addresses(2)))
-    whole, half = np.arange(8.0), np.arange(4.0)
-    with zmq.Context() as context, context.socket(zmq.ROUTER) as neighbor:
-        neighbor.bind(f"tcp://{addresses[1]}")
-        links = Links(0, addresses, None, "model", [64], [64])
-        links.offer(Snapshot(0, [whole]), {1: 0})
-        identity, _ = neighbor.recv_multipart()
-
-        def send(step, sizes, *parts, steps=(), is_change=False):
-            head = [1, "model", 7, step, is_change, 0, steps, sizes]
-            neighbor.send_multipart([identity, json.dumps(head).encode(), *parts])
-
-        send(0, [64], whole)
-        options = {"steps": [1], "is_change": True} if is_change else {}
-        send(1, [32], half, **options)
-        send(1, [64], half, **options)
-        send(1, [64], whole, whole, **options)
-        send(1, [64, 64], whole, whole, **options)
-        send(1, [], **options)
-        send("1", [64], whole, **options)
-        send(1e99, [64], whole, **options)
-        send(10**30, [64], whole, **options)
-        send(1, [64], whole, **options)
-        found = links.wait(lambda steps: steps.get(1) == 1, 10)
-        links.close({}, 0)
-    assert [answer.step for answer, _ in found[1]] == ([0, 1] if is_change else [1])
-    np.testing.assert_array_equal(found[1][-1][1][0].view(float), whole)
-    assert "peer 0 continues without peer 1: it sent 32 bytes instead of 64" in (
-        caplog.text
-    )
-
-
-def test_another_peer_at_the_address_of_a_neighbor():
-    """Its model is not used, and the peer connects again."""
-    addresses = dict(enumerate(launch._free_addresses(2)))
-    with zmq.Context() as context, context.socket(zmq.ROUTER) as other:
-        other.setsockopt(zmq.ROUTER_HANDOVER, 1)
-        other.bind(f"tcp://{addresses[1]}")
-        links = Links(0, addresses, None, "model", [24])
-        links.offer(Snapshot(0, [np.zeros(3)]), {1: 0})
-        for sender in (2, 1):
-            identity, _ = other.recv_multipart()
-            head = json.dumps(
-                [sender, "model", 7, 5 - sender, False, 0, [], [24]]
-            ).encode()
-            other.send_multipart([identity, head, np.zeros(3)])
-        found = links.wait(lambda steps: bool(steps), 10)
-        links.close({}, 0)
-    assert [answer.step for answer, _ in found[1]] == [4]
-
-
 @pytest.mark.slow
 def test_compression_saves_bytes():
-    """Peers send only the first model as a whole."""
+    """Equal first models do not travel, and then only their changes do."""
     codec = dj.compression.top_k(k=3)
 
     def program(peer, i):
@@ -270,14 +137,9 @@ def test_compression_saves_bytes():
 
     params = {"x": jnp.zeros(1000)}
     whole = together(program, params=params)
-    assert whole == [2 * 11 * 4000] * N
+    assert whole == [2 * 9 * 4000] * N
     changes = together(program, params=params, compressor=codec)
-    assert changes == [2 * (4000 + 10 * 3 * 8)] * N
-
-
-def test_a_compressed_run_cannot_be_recorded(tmp_path):
-    with pytest.raises(ValueError, match="replay knows only whole models"):
-        together(lambda *_: None, compressor=dj.compression.sign(), record=tmp_path)
+    assert changes == [2 * 10 * 3 * 8] * N
 
 
 def test_the_trace_says_whose_models_were_used():
@@ -354,62 +216,10 @@ def test_a_peer_that_was_silent_catches_up(topology, ahead, waits):
     np.testing.assert_allclose([x for _, x in found], expected, atol=2e-6)
 
 
-class Cable:
-    """Forwards connections to an address, until it is cut."""
-
-    def __init__(self, target):
-        host, port = target.split(":")
-        self.target, self.whole, self.ends = (host, int(port)), True, []
-        self.server = socket.create_server(("127.0.0.1", 0))
-        self.address = f"127.0.0.1:{self.server.getsockname()[1]}"
-        threading.Thread(target=self.accept, daemon=True).start()
-
-    def accept(self):
-        while True:
-            try:
-                near = self.server.accept()[0]
-            except OSError:
-                return
-            try:
-                far = socket.create_connection(self.target) if self.whole else None
-            except ConnectionRefusedError:
-                far = None
-            if far is None:
-                near.close()
-                continue
-            self.ends += [near, far]
-            for pair in ((near, far), (far, near)):
-                threading.Thread(target=self.copy, args=pair, daemon=True).start()
-
-    def copy(self, source, sink):
-        with contextlib.suppress(OSError):
-            while data := source.recv(65536):
-                sink.sendall(data)
-
-    def cut(self):
-        self.whole = False
-        for end in self.ends:
-            with contextlib.suppress(OSError):
-                end.shutdown(socket.SHUT_RDWR)
-            end.close()
-        self.ends = []
-
-    def close(self):
-        self.cut()
-        # Closing alone does not wake the thread that accepts connections.
-        with contextlib.suppress(OSError):
-            self.server.shutdown(socket.SHUT_RDWR)
-        self.server.close()
-
-
 @pytest.mark.slow
-def test_a_peer_that_was_cut_off_follows_the_others():
+def test_a_peer_that_was_cut_off_follows_the_others(board):
     """Although it took more steps than they did."""
-    addresses, n = launch._free_addresses(3), 3
-    cables = [Cable(address) for address in addresses]
-    # All connections from and to peer 0 go through cables.
-    seen = [[addresses[0], cables[1].address, cables[2].address]]
-    seen += [[cables[0].address, *addresses[1:]]] * 2
+    addresses, n = new_addresses(3), 3
     far, near, ahead = (threading.Barrier(n) for _ in range(3))
     followed = []
 
@@ -419,23 +229,20 @@ def test_a_peer_that_was_cut_off_follows_the_others():
         return x
 
     def run(i):
-        options = {"index": i, "addresses": seen[i], "bind": addresses[i]}
+        options = {"index": i, "addresses": addresses}
         start = jnp.full(3, float(i))
         with dj.peers.Peer(start, dj.topology.complete(n), **options) as peer:
             x = take(peer, start, 5)
             far.wait(60)
             if i == 0:
-                for cable in cables:
-                    cable.cut()
+                board.of(0).cut()
             near.wait(60)
             x = take(peer, x, 200 if i == 0 else 20)
             ahead.wait(60)
-            for cable in cables:
-                cable.whole = True
+            board.of(0).is_cut = False
             limit = time.monotonic() + 20
             while not followed and time.monotonic() < limit:
-                # A new connection may take five seconds, in which the others must not
-                # pass step 200.
+                # Until they are connected, the others must not pass step 200.
                 time.sleep(0.1)
                 x = take(peer, x, 1)
                 if i == 0 and peer.trace[-1].caught_up:
@@ -444,8 +251,6 @@ def test_a_peer_that_was_cut_off_follows_the_others():
 
     with ThreadPoolExecutor(n) as threads:
         found, traces = zip(*threads.map(run, range(n)), strict=True)
-    for cable in cables:
-        cable.close()
     assert followed
     assert followed[0].step > 200 > max(followed[0].steps.values())
     assert not any(each.caught_up for trace in traces[1:] for each in trace)
@@ -478,7 +283,7 @@ def toward_a_thousand(peer, x, steps):
 @pytest.mark.parametrize("staleness", [0, None])
 def test_a_peer_that_returns_follows_the_only_one_left(staleness):
     """The one that is left forgets the model of a dead neighbor, but not its own."""
-    addresses = launch._free_addresses(2)
+    addresses = new_addresses(2)
 
     def peer(i):
         options = {"timeout": 2.0, "staleness": staleness}
@@ -523,7 +328,7 @@ def test_peers_begin_together(staleness):
             time.sleep(0.01)
 
     # The last peer is at another address: nobody ever meets it.
-    addresses = launch._free_addresses(2 * N)
+    addresses = new_addresses(2 * N)
     lists = [[*addresses[:3], addresses[3]]] * 3 + [addresses[4:]]
     options = {"staleness": staleness, "timeout": 1.0, "addresses": lists}
     together(program, **options, meet=[30.0] * 3 + [0.0])
@@ -533,7 +338,7 @@ def test_peers_begin_together(staleness):
 
 
 def test_a_peer_that_nobody_can_reach_says_so(caplog):
-    addresses = launch._free_addresses(3)
+    addresses = new_addresses(3)
     lists = [addresses[:2], addresses[1:]]  # another address than the first one's
     pair = dj.topology.complete(2)
     together(train, topology=pair, addresses=lists, meet=0.2)
@@ -571,74 +376,6 @@ def test_a_timeout_may_be_longer_than_any_run():
         np.testing.assert_array_equal(peer.start(peer.params).mixed(), 1)
 
 
-def test_large_arrays_travel_in_small_frames():
-    """Within its heartbeat, ZeroMQ would not receive a large one over a slow link."""
-    addresses = dict(enumerate(launch._free_addresses(2)))
-    model = np.random.default_rng(0).normal(size=300_000)
-    with zmq.Context() as context, context.socket(zmq.DEALER) as neighbor:
-        links = Links(0, addresses, None, "model", [model.nbytes])
-        links.offer(Snapshot(0, [model]), {})
-        neighbor.connect(f"tcp://{addresses[0]}")
-        neighbor.send(json.dumps([0, 0, 0, 0, "model"]).encode())
-        _, *frames = neighbor.recv_multipart()
-        links.close({}, 0)
-    assert max(map(len, frames)) <= 2**18
-    np.testing.assert_array_equal(np.frombuffer(b"".join(frames)), model)
-
-
-TWICE = """
-import time
-import zmq
-from decentral_jax import launch
-from decentral_jax.peers._links import Links
-
-addresses = dict(enumerate(launch._free_addresses(2)))
-links, context = Links(0, addresses, None, "model", [24]), zmq.Context()
-neighbors = []
-for _ in range(2):
-    neighbors.append(context.socket(zmq.DEALER))
-    neighbors[-1].setsockopt(zmq.IDENTITY, b"1")
-    neighbors[-1].connect(f"tcp://{addresses[0]}")
-    neighbors[-1].send(b'"state"')
-    assert neighbors[-1].poll(10_000)
-neighbors[0].send(b'"state"')
-time.sleep(0.1)
-neighbors[0].close()
-time.sleep(1)
-neighbors[1].send(b'"state"')
-assert neighbors[1].poll(10_000)
-links.close({}, 0)
-print("ends")
-"""
-
-
-@pytest.mark.slow
-def test_a_neighbor_may_connect_twice():
-    """After a break in the network, its old connection may still send something.
-
-    ZeroMQ would abort the whole process.
-    """
-    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
-    command = [sys.executable, "-c", TWICE]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True)
-    assert (done.returncode, done.stdout) == (0, "ends\n"), done.stderr
-
-
-def test_a_peer_that_begins_again_asks_for_nothing_old():
-    """It would ask for a step that nobody has reached."""
-    addresses = dict(enumerate(launch._free_addresses(2)))
-    links = Links(0, addresses, None, "model", [24])
-    links.offer(Snapshot(205, [np.zeros(3)]), {1: 205})
-    links.forget()
-    with zmq.Context() as context, context.socket(zmq.ROUTER) as neighbor:
-        neighbor.bind(f"tcp://{addresses[1]}")
-        assert not neighbor.poll(1500)
-        links.offer(Snapshot(-1, [np.zeros(3)]), {1: -1})
-        _, request = neighbor.recv_multipart()
-        links.close({}, 0)
-    assert json.loads(request)[0] == -1
-
-
 def test_a_slower_neighbor_is_waited_for():
     """A peer waits at least as long as it has computed itself."""
 
@@ -674,7 +411,7 @@ def test_equal_trees_have_equal_names():
     names = set()
     for _ in range(2):
         kept = jax.tree_util.Partial(lambda: 0, jnp.ones(3), 1.0)
-        names.add(Models(kept, None, 0).name)
+        names.add(Models(kept, Rule(), 0).layout.name)
     assert len(names) == 1
 
 
@@ -684,9 +421,9 @@ def test_equal_compressors_have_equal_names():
     class Own(type(dj.compression.sign())):
         __repr__ = object.__repr__
 
-    names = {Models(jnp.ones(3), Own(), 0).name for _ in range(2)}
+    names = {Models(jnp.ones(3), Rule(Own()), 0).layout.name for _ in range(2)}
     assert len(names) == 1
-    assert names != {Models(jnp.ones(3), dj.compression.sign(), 0).name}
+    assert names != {Models(jnp.ones(3), Rule(dj.compression.sign()), 0).layout.name}
 
 
 def test_other_weights_have_another_name():
@@ -694,7 +431,7 @@ def test_other_weights_have_another_name():
     topologies = RING, RING.lazy(0.5), dj.topology.complete(N)
     names = [
         {
-            Models(jnp.ones(3), None, 0, [factor * each.matrix]).name
+            Models(jnp.ones(3), Rule(), 0, [factor * each.matrix]).layout.name
             # Weights may differ by rounding between machines.
             for factor in (1 - 1e-15, 1.0, 1 + 1e-15)
         }
@@ -811,11 +548,11 @@ def test_a_large_array_is_never_whole_on_a_device():
     x = jax.ShapeDtypeStruct(
         (8, 40_000), jnp.float32, sharding=NamedSharding(mesh, P("fsdp"))
     )
-    packing = Packing([x], None, 2)
+    packing = Packing([x], Rule())
     weights = jax.ShapeDtypeStruct([2], jnp.float32)
     for program, arguments in (
         (packing.pack, [[x]]),
-        (packing.mix, [[x], [x], [[x], [x]], weights]),
+        (packing.mix, [[x], [x], [[x], [x]], weights, 0]),
     ):
         text = program.lower(*arguments).compile().as_text()
         assert "f32[1,40000]" in text
@@ -859,7 +596,7 @@ def test_steps_leave_nothing_behind():
 
 
 def test_other_models_are_refused_by_name():
-    addresses = launch._free_addresses(2)
+    addresses = new_addresses(2)
     pair = dj.topology.complete(2)
     make = functools.partial(dj.peers.Peer, topology=pair, addresses=addresses)
 
@@ -874,99 +611,14 @@ def test_other_models_are_refused_by_name():
             result.result()
 
 
-WATCH = [sys.executable, "-m", "decentral_jax.peers"]
-
-
-@pytest.mark.slow
-def test_running_peers_can_be_watched():
-    """The command finds all peers through one of them, and prints a row for each."""
-    asked, addresses = threading.Barrier(N), []
-
-    def program(peer, i):
-        peer.metrics["loss"] = jnp.float32(0.25 + i)
-        mixed = peer.start(peer.params).mixed()
-        peer.start(mixed).mixed()
-        addresses.append(peer.address)
-        asked.wait(60)
-        if i == 0:
-            command = [*WATCH, peer.address]
-            out = subprocess.run(command, capture_output=True, text=True, check=True)
-            live = subprocess.Popen(
-                command, env={**os.environ, "FORCE_COLOR": "1"}, stdout=subprocess.PIPE
-            )
-            # The first table has a row per peer, a header, and three lines.
-            first = [live.stdout.readline() for _ in range(N + 4)]
-            live.send_signal(signal.SIGINT)
-            live.communicate(timeout=10)
-            asked.wait(60)
-            return out.stdout, b"".join(first).decode(), live.returncode
-        asked.wait(60)
-        return None
-
-    (once, live, code), *_ = together(program)
-    rows = [line.strip("│").split("│") for line in once.splitlines() if "│" in line]
-    rows = [[cell.strip() for cell in row] for row in rows]
-    assert [row[:4] for row in rows] == [
-        [str(i), "1", "", f"{0.25 + i}"] for i in range(N)
-    ]
-    assert [row[5:] for row in rows] == [
-        ["0" if abs(i - j) % 2 else "" for j in range(N)] for i in range(N)
-    ]
-    assert "loss" in live
-    assert code == 0
-
-
-@pytest.mark.slow
-def test_missing_peers_are_shown():
-    """Of a path of five peers, one never existed, so that two parts remain."""
-    path, addresses = dj.topology.path(5), launch._free_addresses(5)
-    asked = threading.Barrier(4)
-
-    def run(i):
-        options = {"index": i, "addresses": addresses, "meet": 1.0, "timeout": 0.1}
-        with dj.peers.Peer(jnp.zeros(2), path, **options) as peer:
-            peer.start(peer.params).mixed()
-            asked.wait(60)
-            out = None
-            if i == 0:
-                command = [*WATCH, *addresses]
-                out = subprocess.run(command, capture_output=True, text=True)
-            asked.wait(60)
-            return out
-
-    with ThreadPoolExecutor(4) as threads:
-        out = next(threads.map(run, [0, 1, 3, 4])).stdout
-    rows = [line for line in out.splitlines() if "│" in line]
-    assert ["gone" in row for row in rows] == [False, True, False, True, False]
-    assert ["does not answer" in row for row in rows] == [i == 2 for i in range(5)]
-    assert "in 2 parts" in out
-
-
 def test_peers_that_have_ended_are_shown():
     """Otherwise, the table of a run that has ended would be empty."""
-    alone, addresses = dj.topology.complete(1), launch._free_addresses(1)
-    observer = Observer(addresses)
-    with dj.peers.Peer(jnp.zeros(2), alone, index=0, addresses=addresses) as peer:
-        peer.start(peer.params).mixed()
-        assert observer.states(10)[0]["step"] == 0
-    assert observer.states(0.1) == {0: None}
-    observer._context.destroy()
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_peers_listen_only_on_loopback():
-    """Sockets in state 0A listen; 0100007F is 127.0.0.1."""
-
-    def program(peer, i):
-        port = f"{int(peer.address.split(':')[1]):04X}"
-        peer.start(peer.params).mixed()
-        lines = Path("/proc/net/tcp").read_text().splitlines()
-        lines += Path("/proc/net/tcp6").read_text().splitlines()
-        fields = [line.split() for line in lines]
-        return [f[1] for f in fields if f[3] == "0A" and f[1].endswith(port)], port
-
-    for found, port in together(program):
-        assert found == [f"0100007F:{port}"]
+    alone, addresses = dj.topology.complete(1), new_addresses(1)
+    with Observer(addresses) as observer:
+        with dj.peers.Peer(jnp.zeros(2), alone, index=0, addresses=addresses) as peer:
+            peer.start(peer.params).mixed()
+            assert observer.states(10)[0]["step"] == 0
+        assert observer.states(10) == {0: None}
 
 
 @pytest.mark.parametrize("size", [10, 5000])
@@ -997,7 +649,7 @@ def test_another_structure_is_refused():
 
 def test_peers_with_models_of_other_sizes_notice():
     """Although neither could receive the other one's model, or only one could."""
-    addresses = launch._free_addresses(2)
+    addresses = new_addresses(2)
 
     def run(i):
         given = {"index": i, "addresses": addresses, "meet": 30.0}
@@ -1010,7 +662,7 @@ def test_peers_with_models_of_other_sizes_notice():
 
 @pytest.mark.slow
 def test_a_late_peer_with_another_model_ends_alone():
-    addresses = launch._free_addresses(3)
+    addresses = new_addresses(3)
     three = dj.topology.complete(3)
 
     def run(i):
@@ -1036,7 +688,7 @@ def test_a_late_peer_with_another_model_ends_alone():
 
 
 def test_a_peer_that_went_on_alone_ignores_another_model():
-    addresses = launch._free_addresses(2)
+    addresses = new_addresses(2)
     make = functools.partial(
         dj.peers.Peer, topology=dj.topology.complete(2), addresses=addresses
     )
@@ -1062,252 +714,116 @@ def test_a_peer_that_went_on_alone_ignores_another_model():
     assert peer.step > 3
 
 
-ALONE = dj.topology.complete(1)
-
-
-@pytest.mark.parametrize(
-    ("peers", "number", "message"),
-    [
-        ("127.0.0.1:0 , ", " 0", None),
-        ("[::1]:0", "0", None),
-        ("tcp://127.0.0.1:0", "0", "PEERS must consist of .*, got 'tcp://127.0.0.1:0'"),
-        ("127.0.0.1", "0", "PEERS must consist of .*, got '127.0.0.1'"),
-        ("127.0.0.1:70123", "0", "port up to 65535, .*, got '127.0.0.1:70123'"),
-        ("127.0.0.1:0", "node0", "DECENTRAL_JAX_PEER must be an integer, got 'node0'"),
-    ],
-)
-def test_addresses_from_the_environment(monkeypatch, peers, number, message):
-    """Otherwise, ZeroMQ would refuse them without a reason, or use another port."""
-    if "::1" in peers and not Path("/proc/net/if_inet6").exists():
-        pytest.skip("needs IPv6")
-    monkeypatch.setenv("DECENTRAL_JAX_PEERS", peers)
-    monkeypatch.setenv("DECENTRAL_JAX_PEER", number)
-    if message is None:
-        with dj.peers.Peer(jnp.zeros(2), ALONE) as peer:
-            peer.start(peer.params).mixed()
-        return
-    with pytest.raises(ValueError, match=message):
-        dj.peers.Peer(jnp.zeros(2), ALONE)
-
-
-def test_an_address_to_listen_on():
-    given = {"index": 0, "addresses": ["peer.example:7000"]}
-    with dj.peers.Peer(jnp.zeros(2), ALONE, bind="127.0.0.1:0", **given) as peer:
-        assert peer.address == "peer.example:7000"
-    for name, options in (
-        ("bind", given | {"bind": "127.0.0.1"}),
-        ("each address", given | {"addresses": ["peer.example"]}),
-    ):
-        with pytest.raises(ValueError, match=f"{name} must consist of a host and a"):
-            dj.peers.Peer(jnp.zeros(2), ALONE, **options)
-
-
-def test_a_peer_that_fails_frees_its_address(tmp_path):
-    (tmp_path / "file").touch()
-    given = {"index": 0, "addresses": launch._free_addresses(1)}
-    for _ in range(2):
-        with pytest.raises(OSError, match="file"):
-            dj.peers.Peer(
-                jnp.zeros(2),
-                dj.topology.complete(1),
-                record=tmp_path / "file" / "inside",
-                **given,
-            )
-
-
-def test_strangers_cannot_stop_a_peer():
-    """Messages that no peer sends are ignored, and large ones are not received."""
-
-    def program(peer, i):
-        if i == 0:
-            context = zmq.Context()
-            stranger = context.socket(zmq.DEALER)
-            stranger.connect(f"tcp://{peer.address}")
-            for message in (b"", b"{", b"[]", b'["a"]', b"[1e999]", b"[" * 4000):
-                stranger.send(message)
-            stranger.send(json.dumps([[1], 2]).encode())
-            stranger.send(bytes(1_000_000))
-            stranger.close(linger=1000)
-            context.term()
-        return train(peer, i, steps=5)
-
-    assert np.isfinite(together(program)).all()
-
-
-PROGRAM = """
-import os, signal, sys, time
-import jax.numpy as jnp
-import decentral_jax as dj
-
-me, marker = os.environ["DECENTRAL_JAX_PEER"], sys.argv[1]
-returned = os.path.exists(marker)
-with dj.peers.Peer(jnp.zeros(3), dj.topology.complete(3)) as peer:
-    params, steps_after = peer.params, 0
-    print("begins at", peer.step, flush=True)
-    # The others need up to a second to find peer 1 again.
-    while steps_after < (300 if me == "1" else 10):
-        pending = peer.start(params)
-        params = pending.mixed() - 0.1 * (params - 1.0)
-        time.sleep(0.01)
-        returned = returned or peer.trace[-1].steps.get(1, 0) > 20
-        steps_after += returned
-        if peer.step == 20 and me == "1" and not returned:
-            open(marker, "w").close()
-            os.kill(os.getpid(), signal.SIGKILL)
-    print("ends", bool(abs(params - 1).max() < 0.05), flush=True)
-"""
-
-
-def test_a_peer_that_fails_ends_all(capfd):
-    """Only signals start a peer again, which exit codes above 192 do not stand for."""
-    command = [sys.executable, "-c", "import sys; sys.exit(-1)"]
-    assert launch.run(command, 1, peers=True) == 255
-
-
-@pytest.mark.slow
-def test_a_peer_that_keeps_crashing_is_given_up(capfd):
-    """The others continue, and the exit code tells of it."""
-    program = """
-import os, signal, time
-if os.environ["DECENTRAL_JAX_PEER"] == "1":
-    os.kill(os.getpid(), signal.SIGKILL)
-time.sleep(3)
-print("ends")
-"""
-    assert launch.run([sys.executable, "-c", program], 2, peers=True) == 137
-    out, error = capfd.readouterr()
-    assert out == "[0] ends\n"
-    assert error.count(": restarting it") == launch.TRIES
-    assert "peer 1 ended with 137 again" in error
-
-
-FORKS = """
-import os, signal, socket, sys, time
-address = os.environ["DECENTRAL_JAX_PEERS"].split(":")
-server = socket.create_server((address[0], int(address[1])))
-if not os.path.exists(sys.argv[1]):
-    open(sys.argv[1], "w").close()
-    if os.fork():
-        os.kill(os.getpid(), signal.SIGKILL)
-    time.sleep(60)
-"""
-
-
-def test_children_of_a_killed_peer_end(tmp_path):
-    """A child holds the port of its parent, which the new peer needs."""
-    command = [sys.executable, "-c", FORKS, str(tmp_path / "killed")]
-    assert launch.run(command, 1, peers=True) == 0
-
-
-def test_a_killed_peer_returns(tmp_path, capfd, monkeypatch):
-    """The launcher starts it again, and it takes over its neighbors' model."""
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
-    command = [sys.executable, "-u", "-c", PROGRAM, str(tmp_path / "killed")]
-    assert launch.run(command, 3, peers=True) == 0
-    out, error = capfd.readouterr()
-    assert "peer 1 ended with 137: restarting it" in error
-    lines = out.splitlines()
-    assert sorted(line for line in lines if "ends" in line) == [
-        f"[{i}] ends True" for i in range(3)
-    ]
-    begins = [int(line.split()[-1]) for line in lines if line.startswith("[1] begins")]
-    assert begins[0] == 0
-    assert begins[1] >= 20
-
-
-LATE = """
-import os, signal, sys, time
-import jax.numpy as jnp
-import decentral_jax as dj
-from decentral_jax.processes._environment import returns_too_late
-
-killed, saved = sys.argv[1], int(sys.argv[2])
-me = int(os.environ["DECENTRAL_JAX_PEER"])
-returned = os.path.exists(killed)
-while me > 1 and returned and not returns_too_late():
-    time.sleep(0.05)
-options = {"timeout": 1.0, "record": sys.argv[3]}
-with dj.peers.Peer(jnp.zeros(3), dj.topology.ring(4), **options) as peer:
-    if returned and peer.step == 0:
-        peer.step = saved
-    while peer.step < 20:
-        peer.start(peer.params).mixed()
-        if peer.step == 15 and me > 1 and not returned:
-            open(killed, "a").close()
-            os.kill(os.getpid(), signal.SIGKILL)
-    print("ends", flush=True)
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("saved", [0, 15])
-def test_peers_that_return_after_others_have_finished(
-    tmp_path, capfd, monkeypatch, saved
-):
-    """They find each other, but nobody who trains. With checkpoints, they finish."""
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
-    killed, folder = str(tmp_path / "killed"), str(tmp_path / "record")
-    command = [sys.executable, "-c", LATE, killed, str(saved), folder]
-    assert launch.run(command, 4, peers=True) == (0 if saved else 1)
-    out, error = capfd.readouterr()
-    ends = range(4 if saved else 2)
-    assert sorted(out.splitlines()) == [f"[{i}] ends" for i in ends]
-    late = "was started again, but others have finished"
-    assert error.count(late) == (0 if saved else 2)
-    ends = [max(heard.step for heard in read(p)) for p in Path(folder).iterdir()]
-    assert sorted(ends) == [19 if saved else 14] * 2 + [19] * 2
-
-
-def test_a_peer_that_fails_to_return_is_given_up(tmp_path, capfd):
-    """The others continue, as without it."""
-    program = """
-import os, signal, sys, time
-if os.environ["DECENTRAL_JAX_PEER"] == "1":
-    if os.path.exists(sys.argv[1]):
-        sys.exit(3)
-    open(sys.argv[1], "w").close()
-    os.kill(os.getpid(), signal.SIGKILL)
-while not os.path.exists(sys.argv[1]):
-    time.sleep(0.01)
-time.sleep(1)
-print("ends")
-"""
-    command = [sys.executable, "-c", program, str(tmp_path / "killed")]
-    assert launch.run(command, 2, peers=True) == 3
-    out, error = capfd.readouterr()
-    assert out == "[0] ends\n"
-    assert "peer 1 ended with 3 again: it will not be restarted" in error
-
-
-@pytest.mark.slow
-def test_ctrl_c_ends_all_peers(tmp_path):
-    """Although their last models have not arrived."""
-    program = tmp_path / "train.py"
-    program.write_text(PROGRAM.replace("== 20", "< 0"))
-    process = subprocess.Popen(
-        [
-            sys.executable,
-            "-m",
-            "decentral_jax.launch",
-            "--peers",
-            "3",
-            str(program),
-            "x",
-        ],
-        env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])},
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    assert process.stdout is not None
-    for _ in range(3):
-        assert "begins at 0" in process.stdout.readline()
-    process.send_signal(signal.SIGINT)
-    assert process.wait(10) == 130
-    process.stdout.close()
-
-
 def test_negative_weights_are_refused():
     """Peers mix models of different steps, which negative weights could drive apart."""
     star = dj.topology.from_matrix([[-0.2, 0.6, 0.6], [0.6, 0.4, 0], [0.6, 0, 0.4]])
     with pytest.raises(ValueError, match="must not have negative weights"):
         dj.peers.Peer(jnp.zeros(2), star, index=0, addresses=["127.0.0.1:1"] * 3)
+
+
+def test_a_second_call_of_mixed_returns_the_same():
+    with dj.peers.Peer(jnp.zeros(1), outer=optax.sgd(0.5), **ALONE) as peer:
+        pending = peer.start(peer.params + 1)
+        assert [float(pending.mixed()[0]) for _ in range(2)] == [0.5, 0.5]
+        assert len(peer.trace) == 1
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("outer", [None, optax.sgd(1.0)], ids=["plain", "outer"])
+def test_a_peer_says_when_its_own_model_is_not_finite(outer, caplog):
+    with dj.peers.Peer(jnp.zeros(1), outer=outer, **ALONE) as peer:
+        for value in 1.0, np.nan, np.nan, 1.0, np.inf:
+            peer.start(jnp.full(1, value)).mixed()
+    assert [x.partition(",")[0] for x in caplog.messages] == [
+        f"the model of peer 0 is not finite in step {step}" for step in (1, 4)
+    ]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"compressor": dj.compression.sign()}, {"outer": optax.sgd(1.0, 0.5)}],
+    ids=["plain", "compressor", "outer"],
+)
+def test_a_model_stays_on_its_device(options):
+    """Also one that is adopted, and the last one."""
+    addresses, trained, ended = new_addresses(2), threading.Event(), threading.Event()
+
+    def run(i):
+        device = jax.devices()[1 + i]
+        given = {"index": i, "addresses": addresses, "meet": 30.0 * i, **options}
+        assert i == 0 or trained.wait(60)
+        x = jax.device_put(np.ones(4, np.float32), device)
+        with dj.peers.Peer(x, dj.topology.complete(2).lazy(0.5), **given) as peer:
+            assert (peer.step > 0) == (i == 1)
+            models = [peer.params]
+            while not ended.is_set():
+                models.append(peer.start(models[-1]).mixed())
+                if len(models) > 3:
+                    (ended if i else trained).set()
+            models.append(peer.finish(models[-1]))
+        assert {x for model in models for x in model.devices()} == {device}
+
+    with ThreadPoolExecutor(2) as threads:
+        list(threads.map(run, range(2)))
+
+
+def test_an_error_in_the_thread_reaches_the_program(monkeypatch):
+    """The neighbor notices at once that this peer is gone."""
+    addresses, empty = new_addresses(2), _transfers._empty
+    errors = [MemoryError("once")]
+
+    def short_of_memory_once(like):
+        if errors:
+            raise errors.pop()
+        return empty(like)
+
+    monkeypatch.setattr(_transfers, "_empty", short_of_memory_once)
+
+    def run(i):
+        given = {"index": i, "addresses": addresses, "timeout": 600.0}
+        with dj.peers.Peer(jnp.zeros(2), dj.topology.complete(2), **given) as peer:
+            for _ in range(3):
+                peer.start(peer.params + i).mixed()
+
+    with ThreadPoolExecutor(2) as threads:
+        results = [threads.submit(run, i) for i in range(2)]
+    (error,) = filter(None, (result.exception() for result in results))
+    assert "can no longer exchange models, because of MemoryError" in str(error)
+
+
+def test_a_peer_that_has_ended_says_so():
+    with dj.peers.Peer(jnp.zeros(1), **ALONE) as finished:
+        finished.finish(finished.params)
+        with pytest.raises(RuntimeError, match="has finished, or is closed"):
+            finished.start(finished.params)
+    with pytest.raises(RuntimeError, match="has finished, or is closed"):
+        finished.finish(finished.params)
+    finished.close()
+
+
+@pytest.mark.parametrize("topology", [RING, PAIRS, dj.topology.path(N)], ids=str)
+def test_one_last_model(topology, caplog):
+    """It is the mean, with the same bits, also after different numbers of steps."""
+
+    def program(peer, i):
+        for _ in range(i):
+            peer.start(peer.params).mixed()
+        return np.asarray(peer.finish({"x": jnp.array(TARGETS[i])})["x"])
+
+    options = {"compressor": dj.compression.sign(), "radius": 0.01}
+    found = together(program, topology=topology, **options)
+    assert len({x.tobytes() for x in found}) == 1
+    np.testing.assert_allclose(found[0], TARGETS.mean(0), atol=1e-6)
+    assert not caplog.records
+
+
+def test_the_last_model_leaves_out_what_is_not_finite_and_says_so(caplog):
+    def program(peer, i):
+        x = jnp.full(3, np.nan if i == 0 else i, jnp.bfloat16)
+        return peer.finish(x)
+
+    zeros = jnp.zeros(3, jnp.bfloat16)
+    for x in together(program, params=zeros, outer=optax.sgd(1.0)):
+        assert x.dtype == jnp.bfloat16
+        assert x.tolist() == [2, 2, 2]
+    assert caplog.text.count("is the mean of only 3 of 4 peers") == N

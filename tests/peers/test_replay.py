@@ -16,10 +16,17 @@ import pytest
 from jax import lax
 
 import decentral_jax as dj
-from decentral_jax import launch
 from decentral_jax.peers import Heard
 from decentral_jax.peers._records import read
-from tests.peers.test_peers import PAIRS, RING, TARGETS, N, in_lock_step, together
+from tests.peers.together import (
+    PAIRS,
+    RING,
+    TARGETS,
+    N,
+    in_lock_step,
+    new_addresses,
+    together,
+)
 from tests.support.layouts import LAYOUTS
 
 STEPS = 15
@@ -82,7 +89,7 @@ def test_a_replay_equals_the_run(staleness, topology, tmp_path):
 def test_a_replay_of_peers_that_come_and_go(tmp_path, monkeypatch):
     """Also of one that ends in its first step, after another one has used its model."""
     monkeypatch.setenv("DECENTRAL_JAX_KEY", "1a" * 32)
-    [address], begin, used = launch._free_addresses(1), *map(threading.Barrier, (4, 4))
+    [address], begin, used = new_addresses(1), *map(threading.Barrier, (4, 4))
     halfway, joined, last = threading.Event(), threading.Event(), []
 
     def pause(t):
@@ -104,7 +111,7 @@ def test_a_replay_of_peers_that_come_and_go(tmp_path, monkeypatch):
                 assert peer.step >= 4
                 joined.set()
                 return peer.index, train(peer, 0, lambda t: None)
-            while len(peer._links.present) < 3:
+            while len(peer._transport.node.membership.members) < 3:
                 time.sleep(0.05)
             begin.wait(60)
             if i:
@@ -287,7 +294,7 @@ def test_a_full_disk_ends_only_the_record(tmp_path, caplog):
 
 def test_a_replay_of_a_peer_that_returned_to_an_earlier_step(tmp_path):
     """It was ahead of its neighbors, took over a model, and repeated steps."""
-    addresses, returned = launch._free_addresses(N), threading.Event()
+    addresses, returned = new_addresses(N), threading.Event()
     make = functools.partial(
         dj.peers.Peer,
         {"x": jnp.zeros(5)},
@@ -364,3 +371,80 @@ def test_arguments_of_replay():
     step = jax.vmap(lambda x: tx.update(x, tx.init(x), x), axis_name="workers")
     with pytest.raises(ValueError, match="trace has 4 peers, but the axis 'workers'"):
         step(jnp.zeros((8, 2)))
+
+
+OUTER = optax.sgd(0.7, momentum=0.6, nesterov=True)
+RULES = {
+    "radius": {"radius": 0.05},
+    "compressor": {"compressor": dj.compression.quantize(bits=4)},
+    "outer": {"outer": OUTER},
+    "all": {"outer": OUTER, "radius": 0.3, "compressor": dj.compression.top_k(k=2)},
+}
+
+
+@pytest.mark.parametrize("staleness", [0, None])
+@pytest.mark.parametrize("name", RULES)
+def test_a_record_with_any_rule_replays(name, staleness, tmp_path):
+    """One peer is killed and returns, and another one pauses until it is behind."""
+    options, topology = RULES[name], RING.lazy(0.3)
+    period = 3 if "outer" in options else 1
+    addresses, tx = new_addresses(N), optimizer()
+    halfway = threading.Barrier(N)
+
+    @jax.jit
+    def local_step(x, state, i, t):
+        grads = x - jnp.asarray(TARGETS)[i] + jnp.asarray(NOISE)[i, t]
+        return tx.update(grads, state, x)
+
+    def run_until(peer, x, state, last):
+        while (t := peer.step) < last:
+            if "outer" in options:
+                for _ in range(period):
+                    update, state = local_step(x, state, peer.index, t)
+                    x += update
+                x = peer.start(x).mixed()
+            else:
+                pending = peer.start(x)
+                update, state = local_step(x, state, peer.index, t)
+                x = pending.mixed() + update
+        return x, state
+
+    def run(i):
+        given = {"index": i, "addresses": addresses, "staleness": staleness, **options}
+        given |= {"record": tmp_path, "timeout": 1.0}
+        peer = dj.peers.Peer(jnp.zeros(5), topology, **given)
+        state = peer.params, tx.init(peer.params)
+        state = run_until(peer, *state, 9 if i % 2 else 3)
+        if i == 0:
+            peer.close(0)
+        halfway.wait(60)
+        if i == 0:
+            peer = dj.peers.Peer(jnp.zeros(5), topology, **given)
+            state = peer.params, tx.init(peer.params)
+        if i == 2:
+            state = run_until(peer, *state, 4)
+        halfway.wait(60)
+        with peer:
+            return run_until(peer, *state, STEPS)[0]
+
+    with ThreadPoolExecutor(N) as threads:
+        params = list(threads.map(run, range(N)))
+    trace = dj.peers.load_trace(tmp_path)
+    assert trace.joins[:, 0].any()
+    assert trace.catches_up[:, 2].any() == (staleness == 0)
+    replay = dj.peers.replay(tx, topology, trace, period=period, **options)
+    steps = np.minimum(trace.steps, STEPS - 1).repeat(period, axis=0)
+    noise = NOISE[np.arange(N), steps].swapaxes(0, 1)
+    replayed = in_lock_step(replay, len(steps), noise)
+    np.testing.assert_allclose(replayed, params, atol=1e-5)
+
+
+def test_a_replay_with_outer_steps_equals_diloco():
+    trace = dj.peers.simulate(PAIRS, np.ones(N), 6)
+    replay = dj.peers.replay(optimizer(), PAIRS, trace, outer=OUTER, period=4)
+    diloco = dj.diloco(optimizer(), period=4, outer=OUTER, topology=PAIRS)
+    # After the last round, nothing changes.
+    found, expected = in_lock_step(replay, 30), in_lock_step(diloco, 24)
+    np.testing.assert_allclose(found, expected, atol=1e-5)
+    with pytest.raises(ValueError, match="period must be 1 without outer"):
+        dj.peers.replay(optimizer(), PAIRS, trace, period=4)

@@ -35,3 +35,12 @@ def test_wrong_addresses_are_named_in_one_line(
     with pytest.raises(SystemExit, match="2"):
         main(arguments)
     assert re.fullmatch(f"{message}\\.\n", capsys.readouterr().err)
+
+
+@pytest.mark.parametrize(
+    "text", ["127.0.0.1:1,127.0.0.1:2", "*:7000", "5-1@a.test:7000"]
+)
+def test_addresses_as_people_paste_them(text, capsys):
+    with pytest.raises(SystemExit, match="1"):
+        main([text])
+    assert f"no peer answers at {text.replace(',', ', ')};" in capsys.readouterr().err
