@@ -3,6 +3,7 @@
 `python -m benchmarks.processes.peer_steps CHECKOUT` runs four processes of each version
 as a ring on loopback. The versions take turns. Peers compute nothing, and no link holds
 them back, so a step is all that the library costs: the worst case for a comparison.
+With `--mbit`, as root, each peer has a network namespace with a limited link.
 """
 
 import contextlib
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
+from benchmarks.network.namespaces import Hosts
 from benchmarks.support import command
 from benchmarks.support.group import ROOT, Group
 from benchmarks.support.timing import machine
@@ -29,11 +31,15 @@ CASES = [
 ]
 
 
-def started(checkout: Path) -> Group:
+def started(checkout: Path, hosts: Hosts | None) -> Group:
     """Starts the processes of the version in a folder."""
     script = Path(__file__).with_name("peer_steps_host.py")
     words = [sys.executable, str(script), str(checkout)]
-    return Group(lambda _: words, PEERS, ("127.0.0.1", 0), "lo", {}, PEERS)
+
+    def words_of(rank: int) -> list[str]:
+        return hosts.inside(rank, *words) if hosts else words
+
+    return Group(words_of, PEERS, ("127.0.0.1", 0), "lo", {}, PEERS)
 
 
 def main() -> None:
@@ -41,21 +47,31 @@ def main() -> None:
     parser = command.parser(__doc__)
     parser.add_argument("checkout", type=Path, help="folder with the other version")
     parser.add_argument("--turns", type=int, default=9)
+    parser.add_argument("--mbit", type=float, help="bandwidth of each link")
     options = parser.parse_args()
     if not (options.checkout / "decentral_jax").is_dir():
         raise UsageError(f"{options.checkout} has no decentral_jax: pass a checkout.")
     print(f"{machine()}\n   entries    key  1 bit  other ms   this ms  this / other")
     with contextlib.ExitStack() as stack:
+        hosts = stack.enter_context(Hosts(PEERS)) if options.mbit else None
+        if hosts:
+            hosts.limit(options.mbit)
         groups = [
-            stack.enter_context(contextlib.closing(started(folder)))
+            stack.enter_context(contextlib.closing(started(folder, hosts)))
             for folder in (options.checkout.resolve(), ROOT)
         ]
         for entries, has_key, compresses, steps in CASES:
             key = secrets.token_hex(32) if has_key else None
             reserved = [_free_addresses(PEERS) for _ in groups]
             for group, addresses in zip(groups, reserved, strict=True):
+                if hosts:
+                    ports = [address.rpartition(":")[2] for address in addresses]
+                    addresses = [f"{hosts.address(i)}:{x}" for i, x in enumerate(ports)]
                 group.ask("peer", addresses, entries, key, compresses)
                 group.ask("run", 3)
+            # On a slow link, fewer steps take as long.
+            if hosts and entries > 1000 and not compresses:
+                steps = max(1, steps // 5)
             turns = [
                 [1e3 * max(group.ask("run", steps)) / steps for group in groups]
                 for _ in range(options.turns)

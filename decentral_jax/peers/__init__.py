@@ -4,6 +4,16 @@ Each peer is a JAX process of its own. It exchanges models with its neighbors al
 its computation, continues without those that are slow or gone, and welcomes them back.
 """
 
+# A map of this package. Only `_transport` and `_sockets` have a thread or sockets.
+#
+#   _peer, _models, _outer, _rule     the public class, and what it computes
+#   _protocol, _neighbor, _transfers  its states, and how models travel
+#   _routes, _membership, _node       connections, relays, and who is present
+#   _wire                             the messages
+#   _transport, _sockets, _key        ZeroMQ
+#   _network, _simulation             the same protocol in memory
+#   _records, _traces, _replay        what has happened, and its repetition
+
 from decentral_jax._core.moved import keep_old_paths
 from decentral_jax._core.wording import suggest_names
 from decentral_jax.peers._peer import Peer, Pending

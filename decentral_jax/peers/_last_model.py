@@ -13,7 +13,7 @@ Like `_protocol`, this module neither computes nor waits.
 from collections.abc import Callable, Collection, Generator, Sequence
 from typing import NamedTuple
 
-from decentral_jax.peers._schedule import Tree
+from decentral_jax.peers._schedule import LAST, Tree
 from decentral_jax.peers._transfers import Arrays, Held, Snapshot
 from decentral_jax.peers._wire import Kind
 
@@ -58,7 +58,8 @@ def agree(
 
     def offer(step: int, mean: Mean | None, partner: int | None) -> Snapshot:
         if mean is None:
-            return Snapshot(step, (), partner=index)  # which withholds it from all
+            # A peer that is its own partner gives nobody anything.
+            return Snapshot(step, (), partner=index)
         arrays, peers, digest = mean
         return Snapshot(step, arrays, weight=peers, digest=digest, partner=partner)
 
@@ -77,6 +78,8 @@ def agree(
         arrived = yield Round(Kind.RESULT, step, offer(step, best, None), neighbors)
         means = ([best] if best else []) + _means(arrived)
         best = max(means, key=lambda mean: mean.rank, default=None)
+    # Neighbors that know of more peers take more rounds. This answers all of them.
+    yield Round(Kind.RESULT, LAST, offer(LAST, best, None), ())
     return best
 
 

@@ -32,7 +32,7 @@ from decentral_jax.processes._environment import address, host_and_port
 REDIAL = 0.5  # seconds between two attempts to reach a listed neighbor
 GOSSIP = 1.0  # seconds between two exchanges of who is present
 HURRIED_GOSSIP = 0.1  # the same, if there is news
-SILENCE = 10.0  # seconds without news of a peer, after which it has ended
+FORGET_AFTER = 10.0  # seconds without news of a peer, after which it has ended
 ENTRY_BYTES = 120  # that a member takes in a message at most, besides its address
 
 
@@ -161,7 +161,7 @@ class Joined:
         self._told_at = now
         self._has_news = False
         for seen in self._seen.values():
-            if now > seen.heard_at + SILENCE:
+            if now > seen.heard_at + FORGET_AFTER:
                 self._lose(seen, now)
         present = list(self.members)
         if present:
@@ -196,7 +196,7 @@ class Joined:
 
     def _learn(self, sighting: Sighting, now: float) -> None:
         member, age = sighting
-        is_recent = 0 <= age <= SILENCE
+        is_recent = 0 <= age <= FORGET_AFTER
         if member.peer == self.own.peer or not is_recent or not is_sound(member):
             return
         seen = self._seen.setdefault(member.peer, _Seen(member, -math.inf))

@@ -109,7 +109,7 @@ class Models:
         """Returns what neighbors may receive of a model, and that on the devices."""
         packing = self._packing
         if not packing.change:
-            return Snapshot(step, jax.device_get(own)), own
+            return Snapshot(step, list(map(np.asarray, own))), own
         if self._public is None:
             # Changes of a model that is not finite would never make it finite again.
             if is_sound:
@@ -118,7 +118,7 @@ class Models:
         public = self._placed(self._public)
         change = packing.compress(own, public, step, self._index)
         self._public = public = packing.add(public, change, step, self._index)
-        return Snapshot(step, public, jax.device_get(change)), public
+        return Snapshot(step, public, list(map(np.asarray, change))), public
 
     def publish_whole_next(self) -> None:
         """Lets the next snapshot be the model itself, and not a change."""

@@ -72,9 +72,11 @@ class Neighbor:
         self.send = send
         self._layout = layout
         self._numbers = numbers
+        # From the neighbor: what this peer still needs, and the last model that came.
         self.wanted: Want | None = None
-        self.held: Held | None = None  # its last model that has arrived
-        self.due: Want | None = None  # what it must get before this peer closes
+        self.held: Held | None = None
+        # To the neighbor: what it must have received before this peer may close.
+        self.due: Want | None = None
         self.first_status: Status | None = None  # since the link came up
         self.set_link(is_up=False)
 
@@ -91,7 +93,7 @@ class Neighbor:
         self.upload: Upload | None = None
         # Snapshots that it needs, although this peer may offer later ones meanwhile.
         self.owed: deque[Snapshot] = deque(maxlen=2)
-        self.heard_at = -math.inf  # when a transfer last made progress
+        self.heard_at = -math.inf  # of progress; ahead of now while it is busy
         self._delivered: dict[Kind, int] = {}  # the steps that it has acknowledged
         self._last_request = -1
         if is_up:
@@ -104,7 +106,7 @@ class Neighbor:
 
     @property
     def silent_since(self) -> float:
-        """The time from which a peer's timeout counts."""
+        """The time, possibly in the future, from which a peer's timeout counts."""
         is_under_way = self.is_receiving or self.upload is not None
         return self.heard_at + (STALL if is_under_way else 0.0)
 

@@ -74,9 +74,10 @@ class Network:
             self.send(peer, *outbox.pop(0))
 
     def wake(self, peer: int) -> None:
-        """Lets a peer that waits decide again."""
-        if peer in self._waiting:
-            self.resume(peer, self.programs[peer])
+        """Lets a peer decide again, if it has news."""
+        if self.protocols[peer].has_news:
+            self.protocols[peer].has_news = False
+            self._decide_again(peer)
 
     def resume(self, peer: int, program: Program) -> None:
         """Runs a program until it computes, waits, or ends."""
@@ -102,8 +103,12 @@ class Network:
     def wake_at(self, peer: int, time: float) -> None:
         """Plans to let a peer decide again."""
         if time < math.inf:
-            event = time, next(self._order), functools.partial(self.wake, peer)
-            heapq.heappush(self._events, event)
+            action = functools.partial(self._decide_again, peer)
+            heapq.heappush(self._events, (time, next(self._order), action))
+
+    def _decide_again(self, peer: int) -> None:
+        if peer in self._waiting:
+            self.resume(peer, self.programs[peer])
 
 
 def _advance(

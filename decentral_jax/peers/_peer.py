@@ -191,6 +191,7 @@ class Peer:
         self._warnings = _warnings.Warnings(self.index)
         # Whether the first model that it offers may equal those of its neighbors.
         self._may_be_common = compressor is None
+        self._has_finished = False
 
         self._transport = place.start(self._new_protocol(exchanged))
         self._has_others = bool(place.seeds or place.neighbors)
@@ -215,7 +216,7 @@ class Peer:
         """The common model, in at least float32, and the state of `outer`; or None.
 
         Save it with `step` after an exchange. To continue, assign both before the first
-        local step, and train from the saved model.
+        local step, and train from the saved model. Do not donate its arrays.
         """
         return self._outer and self._outer.state
 
@@ -284,6 +285,7 @@ class Peer:
         """
         self._check_open()
         own, is_sound = self._models.pack(params)
+        self._has_finished = True
 
         def present() -> set[int]:
             with self._transport.protocol() as protocol:
@@ -373,8 +375,7 @@ class Peer:
                 _warnings.warn_of_nobody(own, seeds, self._transport.turned_away)
 
     def _check_open(self) -> None:
-        phase = self._transport.node.protocol.phase
-        if phase in (Phase.FINISHING, Phase.CLOSING):
+        if self._has_finished or self._transport.node.protocol.phase is Phase.CLOSING:
             raise RuntimeError(
                 f"peer {self.index} has finished, or is closed: create a new Peer to "
                 "train on."
@@ -409,6 +410,11 @@ class Peer:
         timeout: float | None,
     ) -> optax.Params:
         """Completes the exchange of a step; see `Pending.mixed`."""
+        if self._has_finished:
+            raise RuntimeError(
+                f"peer {self.index} has finished: call mixed first, and pass its "
+                "result to finish."
+            )
         step = exchange.step
         patience = self._patience(timeout, time.monotonic() - computes_since)
         with self._transport.protocol() as protocol:
@@ -449,7 +455,7 @@ class Peer:
         update of the step `during` which this happens, if any.
         """
         leader, held = decision
-        # If the step were the next one, others would follow this peer in turn.
+        # It repeats the leader's step: one step ahead, it would become a leader itself.
         self.step = held.answer.step
         self._may_be_common = False
         self._models.publish_whole_next()

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from decentral_jax._core.wording import printable
-from decentral_jax.peers._neighbor import REPEAT, Neighbor, Want
+from decentral_jax.peers._neighbor import REPEAT, STALL, Neighbor, Want
 from decentral_jax.peers._schedule import LAST, Graph, Schedule
 from decentral_jax.peers._transfers import Download, Held, Layout, Offers, Snapshot
 from decentral_jax.peers._wire import (
@@ -128,6 +128,8 @@ class Protocol:
       ignored: Neighbors whose models it does not use.
       received: Bytes of models that have arrived.
       ever_connected: Neighbors whose links have been up.
+      has_news: Whether a `Wait` may have ended early. Whoever then lets the program
+        decide again resets it.
     """
 
     def __init__(
@@ -145,6 +147,7 @@ class Protocol:
         self.ignored: Collection[int] = ()
         self.received = 0
         self.ever_connected: set[int] = set()
+        self.has_news = False
         self.neighbors: dict[int, Neighbor] = {}
         self._schedule = schedule
         self._layout = layout
@@ -190,7 +193,8 @@ class Protocol:
             snapshot = snapshot._replace(partner=next(iter(partners), self.index))
         snapshot = self._named(snapshot)
         self._offers[Kind.STEP].add(snapshot)
-        self._offers[Kind.HANDOVER] = Offers()  # Its successor is being computed.
+        # Whoever follows now would miss this exchange, and must wait for its result.
+        self._offers[Kind.HANDOVER] = Offers()
         want = Want(Kind.STEP, *self._schedule.usable(step))
         for j in partners:
             neighbor = self.neighbors[j]
@@ -242,6 +246,7 @@ class Protocol:
     def fail(self, error: Exception, now: float) -> None:
         """Lets all further decisions raise an error."""
         self._error = error
+        self.has_news = True
         self._enter(Phase.FAILED, now)
 
     def decide(
@@ -259,6 +264,8 @@ class Protocol:
                     decision = self._decide_meeting(patience, now)
                 case Phase.FOLLOWING:
                     decision = self._decide_following(patience, now)
+                case Phase.CLOSING if exchange.partners:
+                    decision = self._mix(exchange)  # Nothing more will arrive.
                 case Phase.CLOSING:
                     decision = self._decide_closing(patience, now)
                 case _:
@@ -277,6 +284,7 @@ class Protocol:
             self._add_neighbor(peer)
         neighbor = self.neighbors[peer]
         neighbor.set_link(is_up)
+        self.has_news = True
         if not isinstance(self._schedule, Graph) and not is_up:
             neighbor.wanted = None  # It may return many steps later.
         following = self._following
@@ -294,6 +302,7 @@ class Protocol:
         neighbor = self.neighbors.get(sender)
         if neighbor is None or not neighbor.is_up:
             return
+        before = neighbor.download, neighbor.answer, neighbor.upload
         match message:
             case Status():
                 self._take_status(neighbor, message, now)
@@ -305,6 +314,9 @@ class Protocol:
                 neighbor.note_ack(message, now)
             case Cancel():
                 neighbor.note_cancel(message)
+        # Most messages only continue a transfer, which changes no decision.
+        after = neighbor.download, neighbor.answer, neighbor.upload
+        self.has_news |= before != after or isinstance(message, Status | Request)
 
     def tick(self, now: float) -> None:
         """Repeats what may have been lost."""
@@ -384,7 +396,8 @@ class Protocol:
         leader, came_from, model = self._following
         if model:
             return self._adopt(leader, model, now)
-        deadline = _deadline(leader, patience)
+        # A program that hardly waits goes on meanwhile, and adopts in a later step.
+        deadline = max(_deadline(leader, patience), leader.heard_at + STALL)
         if came_from is Phase.MEETING:
             deadline = max(deadline, self._meeting_ends)
         if leader.download and now < deadline:
@@ -439,8 +452,8 @@ class Protocol:
     def _most_trained(self) -> Neighbor | None:
         """Returns the best of the neighbors that had trained when this peer met them.
 
-        Those that were new then begin with this peer, possibly from their checkpoints.
-        Only a new peer follows one that has trained alone.
+        Later statuses do not count: peers that meet as new ones may each continue from
+        a checkpoint of their own. Only a new peer follows one that has trained alone.
         """
         ranks = {}
         for j in self.present:
@@ -632,13 +645,14 @@ class Protocol:
             neighbor.heard_at = now + 2 * REPEAT  # It says so once per repetition.
 
     def _refuse(self, neighbor: Neighbor, layout: str, now: float) -> None:
-        """Leaves out a neighbor with another model. Of the two, a new peer is wrong."""
+        """Leaves out a neighbor with another model, or fails if this peer is new."""
         problem = (
             f"peer {neighbor.index} trains a different model, {printable(layout)}, "
             f"instead of {self._layout.name}: start all peers with the same program, "
             "and with the same topology and compressor"
         )
-        if not self._has_trained and self.phase is not Phase.CLOSING:
+        phase = self._following.came_from if self._following else self.phase
+        if phase is Phase.MEETING:
             self.fail(ValueError(f"{problem}."), now)
         elif not neighbor.is_refused:
             logger.warning("peer %d continues, but %s", self.index, problem)

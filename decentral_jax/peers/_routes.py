@@ -10,8 +10,9 @@ Like `_protocol`, this module takes events and the time. `Wires` does the rest.
 import dataclasses
 import logging
 import math
+import typing
 from collections.abc import Hashable, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from decentral_jax._core.wording import printable
 from decentral_jax.peers import _wire
@@ -35,7 +36,7 @@ DETOUR = 60.0  # seconds for which messages go by a relay after a dial has faile
 Connection = Hashable
 
 
-class Wires(Protocol):
+class Wires(typing.Protocol):
     """Connections, whose events go to `Routes.take`."""
 
     def dial(self, address: str) -> Connection:
@@ -74,7 +75,7 @@ class Closed(NamedTuple):
 WireEvent = Opened | Arrived | Closed
 
 
-class Directory(Protocol):
+class Directory(typing.Protocol):
     """Where peers are; see `_membership`."""
 
     @property
@@ -267,7 +268,7 @@ class Routes:
 
     def _greet(self, link: _Link, seen_host: str) -> None:
         own = self._directory.own
-        # Only an address that was given, and not announced by the receiver, is news.
+        # If this peer knows whom it dials, it has the address from that peer itself.
         dialed = link.address if link.peer is None else ""
         hello = Hello(own, self._session, dialed, seen_host)
         envelope = Envelope(own.peer, link.peer, hello)

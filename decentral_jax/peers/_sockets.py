@@ -39,6 +39,12 @@ PROBES = 0.002, 0.02, 0.2, 2.0
 # Plain integers, because combining pyzmq's flags takes longer than sending.
 _NOW = int(zmq.NOBLOCK)
 _MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
+_DIAL_EVENTS = (
+    zmq.EVENT_HANDSHAKE_SUCCEEDED
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_DISCONNECTED
+    | zmq.EVENT_CONNECT_RETRIED
+)
 
 
 @dataclasses.dataclass(eq=False)
@@ -184,7 +190,7 @@ class Sockets:
         try:
             for frame in frames[:-1]:
                 socket.send(frame, _MORE)
-            socket.send(frames[-1], _NOW)
+            socket.send(frames[-1], _NOW, copy=False)  # It copies small ones.
         except zmq.ZMQError as error:
             if error.errno not in (zmq.EAGAIN, zmq.EHOSTUNREACH):
                 raise
@@ -201,21 +207,23 @@ class Sockets:
         self.wake()
 
     def _connect(self, connection: _Dialed, numeric: str) -> None:
-        connection.socket = socket = self._context.socket(zmq.DEALER)
-        protect_client(socket, self.key)
-        socket.ipv6 = "[" in numeric
-        connection.monitor = socket.get_monitor_socket(
-            zmq.EVENT_HANDSHAKE_SUCCEEDED
-            | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
-            | zmq.EVENT_DISCONNECTED
-            | zmq.EVENT_CONNECT_RETRIED
-        )
+        with contextlib.ExitStack() as undo:
+            try:
+                socket = undo.enter_context(self._context.socket(zmq.DEALER))
+                protect_client(socket, self.key)
+                socket.ipv6 = "[" in numeric
+                watcher = undo.enter_context(socket.get_monitor_socket(_DIAL_EVENTS))
+                undo.callback(socket.disable_monitor)
+                socket.connect(f"tcp://{numeric}")
+            except zmq.ZMQError:  # The name has no address, or no more files may open.
+                self._dialed.discard(connection)
+                self._events.append(Closed(connection))
+                return
+            undo.pop_all()
+        connection.socket = socket
+        connection.monitor = watcher
         self._watch(socket, functools.partial(self._read_dialed, connection, BATCH))
-        self._watch(connection.monitor, functools.partial(self._read_event, connection))
-        try:
-            socket.connect(f"tcp://{numeric}")
-        except zmq.ZMQError:  # The name has no address, or the port is 0.
-            self._end(connection)
+        self._watch(watcher, functools.partial(self._read_event, connection))
 
     def _read_dialed(self, connection: _Dialed, count: int | None) -> None:
         for frames in _messages(connection.socket, count):
@@ -234,9 +242,6 @@ class Sockets:
             self._warn_of_key(described["value"])
         if event != zmq.EVENT_CONNECT_RETRIED and not connection.is_open:
             self.turned_away.add(connection.address)
-        self._end(connection)
-
-    def _end(self, connection: _Dialed) -> None:
         self._read_dialed(connection, None)
         self.close(connection)
         self._events.append(Closed(connection))

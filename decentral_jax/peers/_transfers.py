@@ -46,7 +46,7 @@ class Layout(NamedTuple):
 
     @property
     def max_changes(self) -> int:
-        """The most changes in an answer. The model itself is shorter than more."""
+        """The most changes in an answer: more would have more bytes than the model."""
         if not self.change:
             return 0
         fitting = _total_bytes(self.model) // max(_total_bytes(self.change), 1)
@@ -212,14 +212,16 @@ class Download:
             kinds = [asked, Kind.STEP] if layout.handover else [Kind.STEP]
         if answer.kind not in kinds:
             return f"it sent a model of kind {answer.kind}"
+        if answer.kind is not Kind.RESULT and not 0 <= answer.step < 2**31:
+            return f"it sent the step {answer.step}"
         if not 0 < answer.weight < 2**63:
             return f"it sent the weight {answer.weight}"
         if answer.form is Form.CHANGES and (
             self._base is None or not 0 <= answer.changes <= layout.max_changes
         ):
             return f"it sent {answer.changes} changes"
-        if answer.form is Form.WITHHELD and asked is Kind.HANDOVER:
-            return "it withheld its model"
+        if answer.kind is Kind.HANDOVER and answer.form is not Form.WHOLE:
+            return "it sent only a part of its state"
         size = sum(map(_total_bytes, self._group_types(answer, layout)))
         if piece.offset + len(piece.data) > size:
             return f"it sent more than {size} bytes"

@@ -91,20 +91,20 @@ class Transport:
         """Lends the protocol to the program, and then sends what it has to say."""
         with self._changed:
             protocol = self.node.protocol
+            unsent = len(protocol.outbox)  # for which the thread has been woken
             yield protocol
-            if protocol.outbox:
+            if len(protocol.outbox) > unsent:
                 self._sockets.wake()
 
     def decide(self, exchange: Exchange, patience: Patience) -> Mix | Adopt:
         """Waits for the protocol's decision."""
-        while True:
-            with self.protocol() as protocol:
+        with self._changed:
+            while True:
                 now = time.monotonic()
-                decision = protocol.decide(exchange, patience, now)
+                with self.protocol() as protocol:
+                    decision = protocol.decide(exchange, patience, now)
                 if not isinstance(decision, Wait):
                     return decision
-                if protocol.outbox:
-                    self._sockets.wake()
                 self._changed.wait(min(decision.until - now, threading.TIMEOUT_MAX))
 
     def close(self, patience: Patience) -> None:
@@ -142,7 +142,9 @@ class Transport:
                     if now >= ticked_at + TICK:
                         ticked_at = now
                         self.node.tick(now)
-                    self._changed.notify_all()
+                    if self.node.protocol.has_news:
+                        self.node.protocol.has_news = False
+                        self._changed.notify_all()
         except Exception as cause:
             with self._changed:
                 protocol = self.node.protocol

@@ -21,6 +21,7 @@ VERSION = 2
 FRAME = 256 * bounded_json.KIB
 # Most bytes of a `Report`, which only `python -m decentral_jax.peers` receives.
 MAX_REPORT_BYTES = 16 * bounded_json.MIB
+LARGEST = 2**63  # integers in messages are smaller
 
 Data = bytes | memoryview
 
@@ -75,7 +76,7 @@ class Request(NamedTuple):
     kind: Kind
     least: int  # the least step that will do
     best: int  # of several steps, the closest to this one is wanted
-    held: str  # the name of a model that the sender has, or ""
+    held: str  # the name of a model that the asking peer has, or ""
     layout: str  # see `_transfers.Layout.name`
     handover_layout: str
 
@@ -234,9 +235,10 @@ def decode(frames: Sequence[Data], max_bytes: int = FRAME) -> Envelope:
         raise ValueError("it has no known type")
     if len(frames) != (2 if kind is Piece else 1):
         raise ValueError(f"it has {len(frames)} frames")
+    receiver = header.get("receiver")
     return Envelope(
         _reader(int)(header.get("sender")),
-        _reader(int | None)(header.get("receiver")),
+        None if receiver is None else _reader(int)(receiver),
         _reader(kind)([*fields, *frames[1:]]),
     )
 
@@ -247,30 +249,29 @@ def _reader(annotation: Any) -> Callable[[Any], Any]:
     origin = typing.get_origin(annotation)
     arguments = typing.get_args(annotation)
 
-    def checked(value: Any, *allowed: type) -> Any:
-        is_huge = type(value) is int and abs(value) >= 2**63
-        if type(value) not in allowed or is_huge:
+    def check(value: Any, kind: type) -> Any:
+        if type(value) is not kind or (kind is int and not -LARGEST < value < LARGEST):
             raise ValueError(f"a field is not of type {annotation}")
         return value
 
     def read_fields(value: Any, readers: list[Callable[[Any], Any]]) -> list[Any]:
-        pairs = zip(readers, checked(value, list), strict=True)
+        pairs = zip(readers, check(value, list), strict=True)
         return [read(field) for read, field in pairs]
 
-    if annotation == Data:
-        return lambda value: checked(value, bytes, memoryview)
+    if annotation == Data:  # which is a frame, and no JSON value
+        return lambda value: value
     if origin is types.UnionType:  # with None
         read_first = _reader(arguments[0])
         return lambda value: None if value is None else read_first(value)
     if origin is list:
-        return lambda value: list(map(_reader(arguments[0]), checked(value, list)))
+        return lambda value: list(map(_reader(arguments[0]), check(value, list)))
     if origin is tuple:
         return lambda value: tuple(read_fields(value, list(map(_reader, arguments))))
     if issubclass(annotation, tuple):
         readers = list(map(_reader, typing.get_type_hints(annotation).values()))
         return lambda value: annotation(*read_fields(value, readers))
     if issubclass(annotation, enum.Enum):
-        return lambda value: annotation(checked(value, str))
+        return lambda value: annotation(check(value, str))
     if annotation is float:
-        return lambda value: float(checked(value, float, int))
-    return lambda value: checked(value, annotation)
+        return lambda value: value if type(value) is float else float(check(value, int))
+    return functools.partial(check, kind=annotation)

@@ -152,6 +152,9 @@ def _check_reach(host: str) -> None:
 
     def share(name: str, value: Any, ranks: Iterable[int]) -> dict[int, Any]:
         _set(f"reach/{name}/{rank}", json.dumps(value))
+        return gather(name, ranks)
+
+    def gather(name: str, ranks: Iterable[int]) -> dict[int, Any]:
         seconds = patience() + _reach.SECONDS
         texts = {j: _get(f"reach/{name}/{j}", seconds) for j in ranks}
         if missing := [j for j, text in texts.items() if text is None]:
@@ -161,13 +164,15 @@ def _check_reach(host: str) -> None:
             )
         return {j: json.loads(text or "") for j, text in texts.items()}
 
-    own = _reach.unreached(rank, processes, host, share)
-    found = share("unreached", [*own.items()], range(processes if rank == 0 else 0))
-    failed = {(i, j): at for i, others in found.items() for j, at in others}
-    # Of two processes, only one connects, so one direction may be enough.
-    worst = max(failed, key=lambda pair: pair[::-1] in failed, default=None)
-    verdict = worst and [*worst, failed[worst], worst[::-1] in failed]
-    if (verdict := tell_all("reach/verdict", lambda: verdict)) is None:
+    def find_worst() -> list[Any] | None:
+        found = gather("unreached", range(processes))
+        failed = {(i, j): at for i, others in found.items() for j, at in others}
+        # Of two processes, only one connects, so one direction may be enough.
+        worst = max(failed, key=lambda pair: pair[::-1] in failed, default=None)
+        return worst and [*worst, failed[worst], worst[::-1] in failed]
+
+    share("unreached", [*_reach.unreached(rank, processes, host, share).items()], ())
+    if (verdict := tell_all("reach/verdict", find_worst)) is None:
         return
     source, target, target_host, is_mutual = verdict
     problem = (

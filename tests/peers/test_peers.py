@@ -791,9 +791,23 @@ def test_an_error_in_the_thread_reaches_the_program(monkeypatch):
     assert "can no longer exchange models, because of MemoryError" in str(error)
 
 
+def test_what_has_arrived_is_mixed_also_after_close():
+    def program(peer, i):
+        pending = peer.start({"x": jnp.full(5, float(i))})
+        while peer.received < 20:
+            time.sleep(0.01)
+        return pending
+
+    for pending in together(program, topology=dj.topology.complete(2)):
+        np.testing.assert_array_equal(pending.mixed()["x"], 0.5)
+
+
 def test_a_peer_that_has_ended_says_so():
     with dj.peers.Peer(jnp.zeros(1), **ALONE) as finished:
+        pending = finished.start(finished.params)
         finished.finish(finished.params)
+        with pytest.raises(RuntimeError, match="call mixed first"):
+            pending.mixed()
         with pytest.raises(RuntimeError, match="has finished, or is closed"):
             finished.start(finished.params)
     with pytest.raises(RuntimeError, match="has finished, or is closed"):

@@ -187,6 +187,7 @@ def test_a_repeated_request_gets_no_second_answer():
     "change",
     [
         {"kind": Kind.RESULT},
+        {"step": 2**31},
         {"weight": 0.0},
         {"weight": math.nan},
         {"form": Form.CHANGES, "changes": 10**9},
@@ -319,6 +320,16 @@ def test_of_two_models_only_the_new_one_is_wrong(caplog):
     with pytest.raises(ValueError, match="trains a different model, model, instead of"):
         world.play()
     assert "continues, but peer 2 trains a different model" in caplog.text
+
+
+def test_a_peer_in_its_first_local_steps_is_not_new():
+    world = World(complete(3), begins={0: 0, 1: 0, 2: 3}, meet=1.0, has_outer=True)
+    world.compute = [5.0] * 3
+    world.names[2] = "other"
+    with pytest.raises(ValueError, match="trains a different model"):
+        world.play()
+    phases = [protocol.phase for protocol in world.protocols.values()]
+    assert phases == [Phase.TRAINING, Phase.TRAINING, Phase.FAILED]
 
 
 def test_peers_that_have_trained_other_models_ignore_each_other(caplog):
@@ -487,6 +498,20 @@ def test_the_last_model_travels_once_per_link_and_direction():
     assert {mean.peers for mean in world.results.values()} == {4}
     counts = [world.bytes_sent(*x) for i in range(3) for x in ((i, i + 1), (i + 1, i))]
     assert counts == [MODEL_BYTES] * 6
+
+
+def test_peers_that_count_differently_do_not_wait_for_the_others_to_close():
+    """The first one knows of two peers only, and so takes fewer rounds."""
+
+    class Lingering(World):
+        def _finish(self, peer, protocol, model):
+            yield 1.0
+            protocol.ignored = {2} if peer == 0 else ()
+            yield from super()._finish(peer, protocol, model)
+            assert self.now < 5
+            yield 100.0
+
+    assert len(Lingering(Pairs(), 3, steps=0, finishes=True).play().results) == 3
 
 
 def test_peers_finish_after_different_numbers_of_steps():

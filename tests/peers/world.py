@@ -214,7 +214,8 @@ class World(Network):
         self.later(0.0, functools.partial(self._disconnect, peer, None))
 
     def _patience(self, computed=0.0, limit=math.inf):
-        return Patience(self.now, max(self.timeout, computed), self.now + limit)
+        seconds = max(self.timeout, computed) if limit == math.inf else limit
+        return Patience(self.now, seconds, self.now + limit)
 
     def _model_in(self, held):
         """Returns what has arrived, which must be what was offered."""
