@@ -3,8 +3,8 @@
 import dataclasses
 import functools
 import math
+import os
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import jax
@@ -129,7 +129,7 @@ def _copies(x: jax.Array, shape: tuple[int, ...], sharding: Sharding) -> jax.Arr
 class SavedArrays:
     """The arrays in a folder, and the state that they become."""
 
-    folder: Path
+    folder: os.PathLike
     notes: dict[str, Any]
     sources: list[int | None]  # for each leaf of the state: number of the saved array
     like: list[jax.typing.ArrayLike]  # all leaves, with initial values

@@ -10,7 +10,6 @@ import threading
 import time
 import uuid
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -22,6 +21,7 @@ from decentral_jax.checkpoints._files import (
     DIGESTS,
     FORMAT,
     STATE,
+    AnyPath,
     Folder,
     encode_notes,
 )
@@ -96,14 +96,15 @@ class Checkpoints:
     files in the folder stay as they are.
 
     Args:
-      folder: Folder that all processes see. The first `save` creates it.
+      folder: Folder that all processes see, or a URL such as "gs://bucket/run". The
+        first `save` creates the folder, but no bucket.
       workers: The workers whose state is saved.
       keep: Number of complete checkpoints of this run to keep. None keeps all.
 
     Raises:
       ImportError: If Orbax is missing: `pip install orbax-checkpoint`.
-      ValueError: If `folder` is a URL or has brackets in its path, or processes have
-        different numbers of devices, which Orbax does not support.
+      ValueError: If `folder` is another URL or has brackets in its path, or processes
+        have different numbers of devices, which Orbax does not support.
 
     Example:
       >>> import tempfile, decentral_jax as dj, jax.numpy as jnp, optax
@@ -345,7 +346,7 @@ class Checkpoints:
             if (orbax := vars(self).pop("_orbax", None)) is not None:
                 orbax.close()
 
-    def _check_shared(self, folder: Path) -> None:
+    def _check_shared(self, folder: AnyPath) -> None:
         """Checks once that all processes see a folder. Orbax would wait forever."""
         if self._shared or jax.process_count() == 1:
             return
@@ -360,7 +361,7 @@ class Checkpoints:
             )
         self._shared = True
 
-    def _seal(self, folder: Path, token: str) -> None:
+    def _seal(self, folder: AnyPath, token: str) -> None:
         """Completes a checkpoint in the background, and tells all under this name."""
 
         def complete():

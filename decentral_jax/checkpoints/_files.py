@@ -11,6 +11,7 @@ from typing import Any
 
 from decentral_jax._core import bounded_json
 from decentral_jax._core.bounded_json import GIB, MIB, LimitError
+from decentral_jax.checkpoints._bucket import SCHEME, BucketError, BucketPath
 from decentral_jax.checkpoints._state import to_json
 
 logger = logging.getLogger("decentral_jax.checkpoints")
@@ -24,6 +25,8 @@ EARLY_NOTES = "notes/metadata"  # of early checkpoints of version 0.1
 MAX_NOTES_BYTES = GIB
 MAX_DIGESTS_BYTES = 64 * MIB  # enough for 400,000 files
 
+AnyPath = Path | BucketPath
+
 
 class Damage(Exception):
     """A checkpoint is unfinished, damaged, or not written by this library."""
@@ -33,13 +36,13 @@ class Unread(Damage):
     """A checkpoint could not be verified within the limits, and may be intact."""
 
 
-def rank(folder: Path) -> tuple[int, int]:
+def rank(folder: AnyPath) -> tuple[int, int]:
     """Returns the step and attempt in a folder's name; (-1, 0) for other names."""
     match = re.fullmatch(r"(0|[1-9][0-9]*)(?:\.([1-9][0-9]*))?", folder.name)
     return (int(match[1]), int(match[2] or 0)) if match else (-1, 0)
 
 
-def attempts(folder: Path) -> list[tuple[tuple[int, int], Path]]:
+def attempts(folder: AnyPath) -> list[tuple[tuple[int, int], AnyPath]]:
     """Returns (step, attempt) and the path of all checkpoints, the earliest first."""
     if not folder.is_dir():
         return []
@@ -63,7 +66,7 @@ def encode_notes(notes: dict[str, Any]) -> str:
         ) from error
 
 
-def verified(folder: Path) -> dict[str, Any]:
+def verified(folder: AnyPath) -> dict[str, Any]:
     """Verifies all files of a checkpoint, and returns its notes."""
     # The notes are written first, the digests last.
     if not (folder / NOTES).is_file() and not (folder / EARLY_NOTES).is_file():
@@ -71,7 +74,7 @@ def verified(folder: Path) -> dict[str, Any]:
     if not (folder / DIGESTS).is_file():
         raise Damage("it is unfinished")
     try:
-        digests = bounded_json.load(folder / DIGESTS, MAX_DIGESTS_BYTES)
+        digests = _load(folder / DIGESTS, MAX_DIGESTS_BYTES)
     except LimitError as error:
         raise Unread(f"{DIGESTS} is refused, as {error}") from None
     except ValueError:
@@ -84,7 +87,7 @@ def verified(folder: Path) -> dict[str, Any]:
     try:
         bounded_json.check_size(file.stat().st_size, MAX_NOTES_BYTES)
         _check_files(folder, digests)
-        notes = bounded_json.load(file, MAX_NOTES_BYTES)
+        notes = _load(file, MAX_NOTES_BYTES)
     except LimitError as error:
         raise ValueError(
             f"{file} is refused, as {error}: move {folder} elsewhere to continue from "
@@ -106,9 +109,9 @@ def verified(folder: Path) -> dict[str, Any]:
     return notes
 
 
-def _check_files(folder: Path, digests: dict[str, Any]) -> None:
+def _check_files(folder: AnyPath, digests: dict[str, Any]) -> None:
     """Checks that every file with a digest is unchanged. Other files do no harm."""
-    files = {str(p.relative_to(folder)) for p in folder.rglob("*") if p.is_file()}
+    files = _files_in(folder)
     for name, digest in digests.items():
         if name not in files:
             raise Damage(f"{name!r:.200} is missing")
@@ -116,7 +119,25 @@ def _check_files(folder: Path, digests: dict[str, Any]) -> None:
             raise Damage(f"{name!r} is damaged")
 
 
-def _early_notes(folder: Path, notes: dict[str, Any]) -> dict[str, Any]:
+def _files_in(folder: AnyPath) -> dict[str, AnyPath]:
+    """Returns all files in a folder, at any depth, by their relative names."""
+    if isinstance(folder, BucketPath):
+        return {str(file.relative_to(folder)): file for file in folder.files()}
+    files = (path for path in sorted(folder.rglob("*")) if path.is_file())
+    return {str(file.relative_to(folder)): file for file in files}
+
+
+def _load(file: AnyPath, max_bytes: int) -> Any:
+    """Returns the value in a JSON file; see `bounded_json.load`."""
+    if isinstance(file, Path):
+        return bounded_json.load(file, max_bytes)
+    bounded_json.check_size(file.stat().st_size, max_bytes)
+    with file.open("rb") as content:
+        text = content.read(max_bytes + 1)
+    return bounded_json.loads(text, max_bytes)
+
+
+def _early_notes(folder: AnyPath, notes: dict[str, Any]) -> dict[str, Any]:
     """Converts the notes of an early checkpoint, which describe only leaves."""
     axes, state = len(notes["workers"]), []
     for path, shape, dtype in notes["leaves"]:
@@ -130,7 +151,7 @@ def _early_notes(folder: Path, notes: dict[str, Any]) -> dict[str, Any]:
     return {"step": rank(folder)[0], "run": folder.parent.name, "state": state, **notes}
 
 
-def delete(folder: Path) -> None:
+def delete(folder: AnyPath) -> None:
     """Deletes a checkpoint, or logs a warning if that fails.
 
     Marks it first, so that it is never half a checkpoint, and so that the next deletion
@@ -149,31 +170,58 @@ def delete(folder: Path) -> None:
                 continue
             if path.name.endswith(DELETED) or (path / DELETED).is_file():
                 (path / DIGESTS).unlink(missing_ok=True)
-                for part in [x for x in path.iterdir() if x.is_dir()]:
-                    shutil.rmtree(part)
-                shutil.rmtree(path)
-    except OSError as error:
+                _remove(path)
+    except (OSError, BucketError) as error:
         logger.warning("superseded checkpoint %s was not deleted: %s", folder, error)
 
 
-def digest_of(file: Path, sync: bool = False) -> str:
+def _remove(folder: AnyPath) -> None:
+    """Removes a marked folder. The mark goes last, or with the other small files."""
+    if isinstance(folder, BucketPath):
+        for file in sorted(folder.files(), key=lambda file: file.name == DELETED):
+            file.unlink()
+        return
+    for part in [x for x in folder.iterdir() if x.is_dir()]:
+        shutil.rmtree(part)
+    shutil.rmtree(folder)
+
+
+def digest_of(file: AnyPath, sync: bool = False) -> str:
     """Returns the SHA-256 digest of a file; with `sync`, after it is on the disk."""
     with file.open("rb") as content:
-        if sync:
+        if sync and isinstance(file, Path):
             os.fsync(content.fileno())
         return hashlib.file_digest(content, "sha256").hexdigest()
+
+
+def _write_at_once(path: AnyPath, text: str) -> None:
+    """Writes a file that appears only when it is complete."""
+    if isinstance(path, BucketPath):
+        path.write_text(text)
+        return
+    partial = path.with_name(f"{path.name}.partial")
+    with partial.open("w") as file:
+        file.write(text)
+        file.flush()
+        os.fsync(file.fileno())
+    partial.rename(path)
 
 
 class Folder:
     """A folder of checkpoints, some of which belong to this run."""
 
     def __init__(self, path: str | os.PathLike, keep: float):
-        if "://" in os.fspath(path):
+        text = os.fspath(path)
+        self.path: AnyPath
+        if text.startswith(SCHEME):
+            self.path = BucketPath.of(text)
+        elif "://" in text or text.startswith("gs:/"):  # as `Path` shortens a URL
             raise ValueError(
-                f"folder must be a path, got the URL {str(path)!r}: mount the store "
-                "and pass the path of the mount."
+                'folder must be a path, or a URL as a string that begins with "gs://", '
+                f"got {text!r}: mount any other store, and pass the path of the mount."
             )
-        self.path = Path(path).expanduser().absolute()
+        else:
+            self.path = Path(path).expanduser().absolute()
         if "[" in str(self.path):
             raise ValueError(
                 f"folder must be a path without brackets, got {str(self.path)!r}: "
@@ -195,7 +243,6 @@ class Folder:
 
         Returns the name of the folder, and a name that no other save has.
         """
-        self.path.mkdir(parents=True, exist_ok=True)
         # Find the next free attempt, and refuse to save before a later step.
         attempt = 0
         for order, folder in attempts(self.path):
@@ -209,34 +256,28 @@ class Folder:
                     f"restore prefers over step {step}: restore it and continue from "
                     "its step, pass another folder to start a new run, or remove it."
                 )
+        if isinstance(self.path, Path):
+            self.path.mkdir(parents=True, exist_ok=True)
         while True:
             folder = self.path / (f"{step}.{attempt}" if attempt else str(step))
             try:
-                folder.mkdir()
+                if isinstance(folder, Path):  # A bucket has no empty folders.
+                    folder.mkdir()
                 break
             except FileExistsError:  # Another program has just created it.
                 attempt += 1
         (folder / NOTES).write_text(notes)
         return folder.name, uuid.uuid4().hex
 
-    def complete(self, folder: Path) -> None:
+    def complete(self, folder: AnyPath) -> None:
         """Completes a checkpoint, and deletes the checkpoints that it supersedes."""
         # All files must be on disk before the digests.
-        digests = {
-            str(file.relative_to(folder)): digest_of(file, sync=True)
-            for file in sorted(folder.rglob("*"))
-            if file.is_file()
-        }
-        # Renaming is atomic: the file of digests appears only when complete.
-        partial = folder / f"{DIGESTS}.partial"
-        with partial.open("w") as file:
-            file.write(bounded_json.dumps(digests, MAX_DIGESTS_BYTES))
-            file.flush()
-            os.fsync(file.fileno())
-        partial.rename(folder / DIGESTS)
+        files = _files_in(folder).items()
+        digests = {name: digest_of(file, sync=True) for name, file in files}
+        _write_at_once(folder / DIGESTS, bounded_json.dumps(digests, MAX_DIGESTS_BYTES))
         self._delete_superseded(folder)
 
-    def _delete_superseded(self, sealed: Path) -> None:
+    def _delete_superseded(self, sealed: AnyPath) -> None:
         """Deletes this run's checkpoints before `sealed`, except the latest ones.
 
         It also deletes what interrupted runs have left: a run that restarts without a
@@ -251,7 +292,7 @@ class Folder:
                 continue
             left = folder.name in self._damaged and not (folder / DIGESTS).exists()
             try:
-                notes = bounded_json.load(folder / NOTES, MAX_NOTES_BYTES)
+                notes = _load(folder / NOTES, MAX_NOTES_BYTES)
                 if notes["run"] == self.run or left:
                     before.append(folder)
             except (OSError, ValueError, TypeError, LookupError):
@@ -277,7 +318,7 @@ class Folder:
         # A run that still saves may have deleted them all after newer ones.
         return None if attempts(self.path) == found else self.latest()
 
-    def _whole(self, folder: Path) -> dict[str, Any] | None:
+    def _whole(self, folder: AnyPath) -> dict[str, Any] | None:
         """Returns the notes of a checkpoint, or None and warns if it is incomplete."""
         try:
             self._damaged.discard(folder.name)

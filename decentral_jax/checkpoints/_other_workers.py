@@ -8,8 +8,8 @@ memory, so it is read in parts.
 import functools
 import logging
 import math
+import os
 from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 import jax
@@ -39,7 +39,7 @@ Integers = Callable[[str, np.ndarray], Any]
 
 
 def start_anew(
-    folder: Path,
+    folder: os.PathLike,
     notes: dict[str, Any],
     like: PyTree,
     description: Description,

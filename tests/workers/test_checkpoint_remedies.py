@@ -11,6 +11,7 @@ import shutil
 import signal
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import jax
 import jax.numpy as jnp
@@ -21,7 +22,7 @@ from flax import nnx
 
 import decentral_jax as dj
 from decentral_jax import launch
-from decentral_jax.checkpoints import Checkpoints, _files, migrate
+from decentral_jax.checkpoints import Checkpoints, _bucket, _files, migrate
 from decentral_jax.checkpoints._files import DIGESTS, NOTES
 
 ROOT = Path(__file__).parents[2]
@@ -89,9 +90,23 @@ def test_orbax_is_missing(tmp_path, monkeypatch):
     assert_works(tmp_path)
 
 
-def test_unsuitable_folders(tmp_path):
-    with error_with("mount the store and pass the path of the mount"):
+def test_a_bucket_that_cannot_be_used(monkeypatch):
+    """`test_checkpoint_buckets` has one that can."""
+
+    def info(path):
+        raise OSError("Forbidden")
+
+    monkeypatch.setitem(sys.modules, "gcsfs", None)
+    with error_with("pip install gcsfs"):
         Checkpoints("gs://bucket/run", TWO)
+    monkeypatch.setattr(_bucket, "_file_system", lambda: SimpleNamespace(info=info))
+    with error_with("may read, list, write, and delete there"):
+        Checkpoints("gs://bucket/run", TWO)
+
+
+def test_unsuitable_folders(tmp_path):
+    with error_with("mount any other store, and pass the path of the mount"):
+        Checkpoints("s3://bucket/run", TWO)
     assert_works(tmp_path / "mount" / "run")
     with error_with("Use parentheses instead"):
         Checkpoints(tmp_path / "rate[0.1]", TWO)

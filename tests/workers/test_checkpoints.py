@@ -1383,8 +1383,10 @@ def test_bad_arguments(tmp_path):
     (tmp_path / "file").write_text("x")
     with pytest.raises(NotADirectoryError, match="is a file: pass another path"):
         Checkpoints(tmp_path / "file", workers)
-    with pytest.raises(ValueError, match="got the URL 'gs://bucket/run'"):
-        Checkpoints("gs://bucket/run", workers)
+    with pytest.raises(ValueError, match="got 's3://bucket/run': mount"):
+        Checkpoints("s3://bucket/run", workers)
+    with pytest.raises(ValueError, match="a URL as a string"):
+        Checkpoints(Path("gs://bucket/run"), workers)
     with pytest.raises(ValueError, match=r"without brackets, got .*lr\[0.1\]"):
         Checkpoints(tmp_path / "lr[0.1]", workers)
     for keep, error in ((0, ValueError), (2.5, TypeError)):

@@ -1,0 +1,129 @@
+"""Paths in Google Cloud Storage, with the methods of `Path` that checkpoints use.
+
+Orbax writes the arrays to such a URL by itself. General classes for remote paths take
+any error for a missing file, so a run with wrong keys would silently begin anew.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import os
+from collections.abc import Iterator
+from pathlib import PurePosixPath
+from typing import Any, Self
+
+SCHEME = "gs://"
+
+
+class BucketError(RuntimeError):
+    """A bucket fails or refuses. That says nothing about the checkpoints in it."""
+
+
+@functools.cache
+def _file_system() -> Any:
+    try:
+        import gcsfs  # pyright: ignore[reportMissingImports]
+    except ImportError as error:
+        raise ImportError(
+            "checkpoints in a bucket need gcsfs: pip install gcsfs."
+        ) from error
+    # Other processes write there, too.
+    return gcsfs.GCSFileSystem(use_listings_cache=False)
+
+
+@dataclasses.dataclass(frozen=True, order=True)
+class BucketPath:
+    """An object, or the folder of all objects whose names begin with it and a slash."""
+
+    path: PurePosixPath  # which begins with the bucket's name
+
+    @classmethod
+    def of(cls, url: str) -> Self:
+        return cls(PurePosixPath(url.removeprefix(SCHEME)))
+
+    def __fspath__(self) -> str:
+        return f"{SCHEME}{self.path}"
+
+    __str__ = __fspath__
+
+    def __truediv__(self, name: str) -> Self:
+        return type(self)(self.path / name)
+
+    @property
+    def name(self) -> str:
+        return self.path.name
+
+    @property
+    def parent(self) -> Self:
+        return type(self)(self.path.parent)
+
+    def relative_to(self, folder: Self) -> PurePosixPath:
+        return self.path.relative_to(folder.path)
+
+    def is_symlink(self) -> bool:
+        return False
+
+    def exists(self) -> bool:
+        return self._kind() is not None
+
+    def is_file(self) -> bool:
+        return self._kind() == "file"
+
+    def is_dir(self) -> bool:
+        return self._kind() == "directory"
+
+    def stat(self) -> os.stat_result:
+        """Returns a status in which only the size is set."""
+        with self._asking() as files:
+            size = files.info(str(self))["size"]
+        return os.stat_result((0, 0, 0, 0, 0, 0, size, 0, 0, 0))
+
+    def iterdir(self) -> list[Self]:
+        with self._asking() as files:
+            return self._children(files.ls(str(self)))
+
+    def files(self) -> list[Self]:
+        """Returns all objects in this folder, at any depth."""
+        with self._asking() as files:
+            names = files.find(str(self))
+        # Mounts and Google's console mark folders by empty objects.
+        return self._children([name for name in names if not name.endswith("/")])
+
+    @contextlib.contextmanager
+    def open(self, mode: str) -> Iterator[Any]:
+        with self._asking() as files, files.open(str(self), mode) as file:
+            yield file
+
+    def write_text(self, text: str) -> None:
+        """Writes an object, which appears whole or not at all."""
+        with self._asking() as files:
+            files.pipe_file(str(self), text.encode())
+
+    def touch(self) -> None:
+        self.write_text("")
+
+    def unlink(self, missing_ok: bool = False) -> None:
+        missing = [FileNotFoundError] if missing_ok else []
+        with contextlib.suppress(*missing), self._asking() as files:
+            files.rm_file(str(self))
+
+    def _children(self, names: list[str]) -> list[Self]:
+        return sorted({self.of(name) for name in names} - {self})
+
+    def _kind(self) -> str | None:
+        with contextlib.suppress(FileNotFoundError), self._asking() as files:
+            return files.info(str(self))["type"]
+        return None
+
+    @contextlib.contextmanager
+    def _asking(self) -> Iterator[Any]:
+        files = _file_system()
+        try:
+            yield files
+        except FileNotFoundError:
+            raise
+        except Exception as error:
+            raise BucketError(
+                f"the bucket refuses or fails at {self}: check that this machine's "
+                f"account may read, list, write, and delete there. It says: {error!r}"
+            ) from error
