@@ -10,12 +10,15 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from decentral_jax._core.memory import release_free_memory
 from decentral_jax._core.numbers import wide, wide_zeros
 from decentral_jax._exchange.packing import BUCKET_BYTES, joined
 from decentral_jax.peers._rule import Rule, is_finite
 from decentral_jax.peers._transfers import Arrays, ArrayType, Held, Layout, Snapshot
 
 Packed = list[jax.Array]
+# From this size on, the memory of a model matters more than the time to get it anew.
+LARGE_BYTES = 100_000_000
 
 
 def digest_of(arrays: Arrays) -> str:
@@ -144,6 +147,8 @@ class Models:
 
         The distances count from its `public` copy.
         """
+        if sum(x.nbytes for x in own) >= LARGE_BYTES:
+            release_free_memory()  # Now a peer needs the most.
         models = [self._placed(arrays) for arrays, _ in others]
         weights = np.array([weight for _, weight in others])
         mixed = self._packing.mix(own, self._placed(public), models, weights, step)

@@ -44,29 +44,30 @@ class Node:
         """Does what is due. Call it about ten times per second."""
         self._routes.tick(now)
         self.membership.tick(self._routes, now)
+        self._change_links(now)
         self.protocol.tick(now)
         self._settle(now)
 
     def _settle(self, now: float) -> None:
         """Passes on what the parts have for each other, until nothing is left."""
-        changes = self.membership.changes
         events = self._routes.events
         outbox = self.protocol.outbox
-        while changes or events or outbox:
-            if changes:
-                self.protocol.link_changed(*changes.pop(0), now)
-            elif events:
+        while events or outbox:
+            if events:
                 event = events.pop(0)
                 self.membership.take(event, self._routes, now)
                 # A message may be the first sign of its sender.
-                while changes:
-                    self.protocol.link_changed(*changes.pop(0), now)
+                self._change_links(now)
                 if isinstance(event, Envelope):
                     self._deliver(event, now)
             else:
                 peer, message = outbox.pop(0)
                 if self.protocol.neighbors[peer].is_up:
                     self._routes.send(peer, message, now)
+
+    def _change_links(self, now: float) -> None:
+        while self.membership.changes:
+            self.protocol.link_changed(*self.membership.changes.pop(0), now)
 
     def _deliver(self, envelope: Envelope, now: float) -> None:
         sender, _, message = envelope

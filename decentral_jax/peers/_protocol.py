@@ -467,8 +467,6 @@ class Protocol:
 
     def _far_ahead(self, exchange: Exchange) -> Neighbor | None:
         """Returns the neighbor that is furthest ahead, if any no longer waits."""
-        if not self._has_trained:
-            return None
         present = self.present
         steps = {j: x.step for j in present if (x := self.neighbors[j].answer)}
         own = self.index, exchange.step

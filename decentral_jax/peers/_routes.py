@@ -361,7 +361,7 @@ class Routes:
     def _route_again(self, link: _Link, now: float) -> None:
         queue = link.queue
         link.queue = []
-        given_up = set()
+        given_up = set()  # or each further message would dial again
         for peer, frames in queue:
             if peer not in given_up and not self._route(peer, frames, now):
                 given_up.add(peer)

@@ -1,18 +1,10 @@
 """How a site saves memory: what it needs only once per round is on its disk."""
 
-import ctypes
-import sys
 import tempfile
 import threading
 import weakref
 
 from decentral_jax.sites._files import Body
-
-
-def release_free_memory() -> None:
-    """Returns to the system what glibc keeps for later, often a model's worth."""
-    if sys.platform == "linux" and hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
-        libc.malloc_trim(0)
 
 
 class Scratch:

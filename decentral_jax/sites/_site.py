@@ -15,6 +15,7 @@ import numpy as np
 from jax.core import Tracer
 
 from decentral_jax._core.checks import check_choice, check_int, check_interval
+from decentral_jax._core.memory import release_free_memory
 from decentral_jax._core.numbers import PyTree
 from decentral_jax.algorithms._send_less import CODEC
 from decentral_jax.sites import _leaves
@@ -22,7 +23,6 @@ from decentral_jax.sites._background import Background
 from decentral_jax.sites._files import MAX_HEADER_BYTES, Change, to_json
 from decentral_jax.sites._member import Timing
 from decentral_jax.sites._own_change import KEPT
-from decentral_jax.sites._scratch import release_free_memory
 
 Outer = Literal["adaptive", "average"]
 

@@ -43,20 +43,19 @@ BOUNDED = {
         "docs/examples/fine_tuning.py": "json.loads",
     },
     "they take pieces, and limit or drop what they collect": {
-        "checkpoints/_files.py": "file.open",
+        "checkpoints/_files.py": "file.open file.open content.read",
+        "checkpoints/_bucket.py": "files.open",
         "processes/_output.py": "os.read",
         "processes/_rendezvous.py": "connection.recv connection.recv connection.recv",
         "processes/_watch.py": "self._sockets[rank].recv",
     },
     "ZeroMQ's option MAXMSGSIZE limits each frame": {
-        "peers/__main__.py": "socket.recv",
         "peers/_key.py": "door.recv_multipart",
-        "peers/_links.py": "self.sockets.server.recv_multipart "
-        "link.connection.socket.recv_multipart",
-        "peers/_presence.py": "connection.socket.recv",
+        "peers/_sockets.py": "socket.recv socket.recv monitor.recv_monitor_message "
+        "monitor.recv_monitor_message",
     },
     "process 0 of the same job has read it within the limits of checkpoints": {
-        "processes/_agreement.py": "json.loads",
+        "processes/_agreement.py": "json.loads json.loads",
     },
     "process 0 of the same job has just written it, or this process has": {
         "sites/_leaves.py": "json.loads",

@@ -260,3 +260,19 @@ def test_messages_about_many_peers_and_metrics_fit_into_a_frame(monkeypatch):
     assert members.sightings[0].member.peer == 0
     assert len(members.sightings) > 300
     assert report.metrics == [("metrics, too many to show", 100_000)]
+
+
+def test_a_node_repeats_requests_forgets_silent_peers_and_reports():
+    net = internet("public").live(1)
+    send, sent = visitor(net), []
+    net.board.of(0).send = lambda _, frames: sent.append(_wire.decode(frames).message)
+    node = net.nodes[0]
+    node.protocol.decide(node.protocol.meet(net.now, 0.0), Patience(0.0, 0.0), net.now)
+    node.protocol.start(Snapshot(0, ()), net.now)
+    node.metrics = {"loss": 0.5}
+    send(_wire.Query())
+    (report,) = [x for x in sent if isinstance(x, _wire.Report)]
+    assert report[2:] == ([("loss", 0.5)], [(Member(77, ""), True, None)])
+    net.live(2.5)
+    assert sum(isinstance(x, _wire.Request) for x in sent) == 3
+    assert net.live(10).present() == {0: []}

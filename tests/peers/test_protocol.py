@@ -500,7 +500,7 @@ def test_the_last_model_travels_once_per_link_and_direction():
     assert counts == [MODEL_BYTES] * 6
 
 
-def test_peers_that_count_differently_do_not_wait_for_the_others_to_close():
+def test_peers_that_count_differently_do_not_wait_for_the_others_to_close(caplog):
     """The first one knows of two peers only, and so takes fewer rounds."""
 
     class Lingering(World):
@@ -512,6 +512,7 @@ def test_peers_that_count_differently_do_not_wait_for_the_others_to_close():
             yield 100.0
 
     assert len(Lingering(Pairs(), 3, steps=0, finishes=True).play().results) == 3
+    assert not caplog.records
 
 
 def test_peers_finish_after_different_numbers_of_steps():

@@ -1,0 +1,466 @@
+"""One peer's protocol, fed by hand: what it says and decides after each message."""
+
+import itertools
+import math
+
+import numpy as np
+import pytest
+
+from decentral_jax.peers._protocol import Adopt, Mix, Patience, Protocol, Wait
+from decentral_jax.peers._schedule import LAST, Pairs
+from decentral_jax.peers._transfers import ArrayType, Layout, Offers, Snapshot
+from decentral_jax.peers._wire import (
+    Ack,
+    Answer,
+    Cancel,
+    Form,
+    Kind,
+    Phase,
+    Piece,
+    Request,
+    Status,
+)
+from tests.peers.world import complete, use_small_pieces
+
+MODEL = [np.zeros(8)]  # of eight pieces, which are two windows
+BYTES = 64
+TYPES = [ArrayType((8,), np.dtype("f8"))]
+PLAIN = Layout("model", TYPES)
+OUTER = PLAIN._replace(handover_name="outer", handover=TYPES)
+COMPRESSED = PLAIN._replace(change=[ArrayType((1,), np.dtype("f8"))])
+
+
+@pytest.fixture(autouse=True)
+def small_pieces(monkeypatch):
+    use_small_pieces(monkeypatch)
+
+
+class Rig:
+    """Peer 0. By default, it has met its two neighbors, and has begun step 5."""
+
+    def __init__(self, schedule=None, layout=PLAIN, *, links=(1, 2), step=5, meet=0.0):
+        self.protocol = Protocol(0, schedule or complete(3), layout, process=1)
+        self.now = 0.0
+        self.numbers = itertools.count()
+        self.asked = {}  # its last request to each neighbor
+        self.exchange = self.protocol.meet(0.0, meet)
+        self.since = 0.0
+        if not meet:
+            self.decide()
+        for j in links:
+            self.link(j, True)
+        if step is not None:
+            self.start(step)
+
+    def said(self, j, kind):
+        """Returns the messages of a type to a neighbor since the last call."""
+        self._note_requests()
+        outbox = self.protocol.outbox
+        found = [x for to, x in outbox if to == j and isinstance(x, kind)]
+        outbox[:] = [x for x in outbox if not (x[0] == j and isinstance(x[1], kind))]
+        return found
+
+    def _note_requests(self):
+        outbox = self.protocol.outbox
+        self.asked |= {j: x for j, x in outbox if isinstance(x, Request)}
+
+    def hear(self, j, message):
+        self.protocol.receive(j, message, self.now)
+        return self
+
+    def link(self, j, *states):
+        for is_up in states:
+            self.protocol.link_changed(j, is_up, self.now)
+
+    def start(self, step):
+        self.since = self.now
+        self.exchange = self.protocol.start(Snapshot(step, MODEL), self.now)
+        return self
+
+    def decide(self, seconds=3.0):
+        return self.protocol.decide(
+            self.exchange, Patience(self.since, seconds), self.now
+        )
+
+    def wait(self, seconds):
+        self.now += seconds
+        return self
+
+    def status(self, j, phase=Phase.TRAINING, step=5, *, is_busy=False, layout="model"):
+        return self.hear(j, Status(phase, layout, step, is_busy, False))
+
+    def own_status(self, j=2):
+        self.said(j, Status)
+        self.hear(j, Status(Phase.MEETING, "model", 0, False, True))
+        return self.said(j, Status)[0]
+
+    def request(self, j, step, kind=Kind.STEP, outer=""):
+        least, best = (0, LAST) if step is None else (step, step)
+        self.last = Request(next(self.numbers), kind, least, best, "", "model", outer)
+        return self.hear(j, self.last)
+
+    def answer(self, j, step, pieces=range(8), *, kind=Kind.STEP, form=Form.WHOLE):
+        self._note_requests()
+        answer = Answer(kind, f"{j}-{step}", 1, step, 1.0, form, 0)
+        number = self.asked[j].number
+        self.hear(j, Piece(number, answer, 8 * min(pieces, default=0)))
+        for k in pieces if form is Form.WHOLE else ():
+            self.hear(j, Piece(number, answer, 8 * k, bytes(8)))
+        return self
+
+    def served(self, j):
+        return {x.answer.step for x in self.said(j, Piece)}
+
+    def following(self):
+        """Lets it fall behind peer 1."""
+        assert isinstance(self.answer(1, 20, ()).decide(), Wait)
+        assert self.protocol.phase is Phase.FOLLOWING
+        return self
+
+    def alone(self):
+        for j in self.protocol.neighbors:
+            self.link(j, False)
+        return self
+
+    def close(self):
+        self.since = self.now
+        self.exchange = self.protocol.close(self.now)
+        return self.decide()
+
+
+def test_messages_without_a_link_are_ignored():
+    rig = Rig(links=[1]).request(2, 5).request(9, 5)
+    assert not rig.served(2)
+
+
+def test_news_that_no_message_brings():
+    rig = Rig()
+    for event in lambda: rig.link(1, False), lambda: rig.protocol.fail(OSError(), 0.0):
+        rig.protocol.has_news = False
+        event()
+        assert rig.protocol.has_news
+
+
+# Waiting.
+
+
+def test_who_is_reported_as_late():
+    rig = Rig(complete(5), links=[1, 2, 3]).answer(1, 5).status(2, Phase.CLOSING)
+    assert rig.decide() == Wait(3.0)
+    mix = rig.wait(3).decide()
+    assert ([*mix.models], mix.late) == ([1], [3])
+
+
+def test_a_late_neighbor_is_awaited_again_after_any_sign_of_life():
+    for sign in (
+        lambda rig: rig.request(1, 2),
+        lambda rig: rig.answer(1, 5),
+        lambda rig: rig.status(1, Phase.FOLLOWING, 6),
+    ):
+        rig = Rig(complete(2), links=[1])
+        rig.wait(3).decide()
+        assert isinstance(rig.start(6).decide(), Mix)
+        sign(rig)
+        assert isinstance(rig.start(7).decide(), Wait)
+
+
+def test_who_is_not_awaited():
+    assert Rig(complete(3, None)).decide() == Mix({}, [1, 2])
+    rig = Rig().answer(1, 5).answer(2, 5, ())
+    rig.protocol.ignored = {1, 2}
+    assert rig.decide().models == {}
+    # One has adopted a later step, and the other one's model is new enough.
+    rig = Rig(complete(3, 2)).status(1, step=7).answer(2, 5)
+    assert [*rig.start(6).decide().models] == [2]
+
+
+def test_a_status_holds_until_a_model_follows():
+    rig = Rig(complete(2), links=[1]).status(1, Phase.FOLLOWING, None)
+    assert rig.decide() == Mix({}, [])
+    assert isinstance(rig.answer(1, 5, range(2)).decide(), Wait)
+
+
+def test_each_piece_and_acknowledgment_prolongs_the_wait():
+    rig = Rig(complete(2), links=[1]).answer(1, 5, range(2))
+    assert rig.wait(8).answer(1, 5, range(2, 4)).decide() == Wait(8 + 10 + 3)
+    rig = Rig(complete(2), links=[1]).request(1, 5)
+    assert rig.wait(2).hear(1, Ack(rig.last.number, 8)).decide() == Wait(2 + 10 + 3)
+
+
+def test_a_peer_is_busy_while_a_model_is_on_its_way_to_it():
+    rig = Rig().answer(1, 5, range(2))
+    assert rig.own_status().is_busy
+    assert not rig.wait(11).own_status().is_busy
+    # An upload alone does not delay it.
+    rig = Rig().answer(1, 5).request(1, 5)
+    assert not rig.hear(1, Ack(rig.last.number, 8)).own_status().is_busy
+    # A follower is busy, too, although its leader takes part in later steps only.
+    rig = Rig().following().answer(1, 20, range(2)).status(1, step=20)
+    assert rig.own_status().is_busy
+
+
+# Models that it keeps.
+
+
+def test_a_newer_model_is_kept_for_its_step():
+    rig = Rig(complete(2), links=[1]).answer(1, 6)
+    rig.decide()
+    assert [*rig.start(6).decide().models] == [1]
+
+
+def test_a_model_is_not_kept_for_a_neighbor_that_was_too_late():
+    rig = Rig(complete(2), links=[1])
+    rig.wait(3).decide()
+    assert rig.start(6).request(1, 5).served(1) == {6}
+
+
+def test_an_acknowledgment_frees_only_the_models_up_to_its_own():
+    rig = Rig(complete(2), links=[1]).request(1, 5).start(6)
+    rig.hear(1, Ack(rig.last.number, BYTES)).served(1)
+    assert rig.start(7).request(1, 6).served(1) == {6}
+
+
+def test_an_answer_to_an_earlier_request_does_not_settle_the_next_one():
+    rig = Rig(Pairs(), links=[1]).answer(1, 5, range(2)).start(6)
+    assert rig.answer(1, 5, range(2, 8)).said(1, Request)[-1].least == 6
+    rig = Rig(Pairs(), links=[1]).start(6).answer(1, 6, (), form=Form.WITHHELD)
+    assert rig.said(1, Request)[-1].least == 6
+
+
+def test_a_partner_that_joins_again_is_not_asked_for_an_old_step():
+    rig = Rig(Pairs(), links=[1])
+    rig.link(2, True)
+    rig.link(1, True)
+    assert len(rig.said(1, Request)) == 2
+    rig.link(1, False, True)
+    assert not rig.said(1, Request)
+
+
+def test_changes_lead_only_forward_and_without_gaps():
+    def offers(*steps):
+        found = Offers(max_changes=5)
+        snapshots = [
+            Snapshot(abs(t), (), [t] if t > 0 else None, name=str(abs(t)))
+            for t in steps
+        ]
+        for snapshot in snapshots:
+            found.add(snapshot)
+        return found, snapshots
+
+    found, (_, second, third) = offers(1, 2, 3)
+    assert found.changes("1", third) == [[2], [3]]
+    assert found.changes("3", second) is None
+    # A step is missing, or has no change.
+    for steps in (1, 3), (1, -2):
+        found, (_, last) = offers(*steps)
+        assert found.changes("1", last) is None
+    assert PLAIN.max_changes == 0
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("kind", [Kind.STEP, Kind.HANDOVER])
+def test_changes_of_what_it_does_not_hold_are_refused(kind, caplog):
+    rig = Rig(layout=OUTER)
+    if kind is Kind.HANDOVER:
+        rig.answer(1, 20).decide()
+    rig.answer(1, 5, (), kind=kind, form=Form.CHANGES)
+    assert "continuing without peer 1" in caplog.text
+
+
+# Requests.
+
+
+def test_requests_are_repeated_once_per_second_and_acknowledged_in_batches():
+    rig = Rig(step=None, meet=60.0).status(1, Phase.MEETING, 0)
+    for _ in range(25):
+        rig.wait(0.1).protocol.tick(rig.now)
+    assert len(rig.said(2, Status)) == 3
+    rig = Rig()
+    for _ in range(25):
+        rig.wait(0.1).protocol.tick(rig.now)
+    assert len(rig.said(1, Request)) == 3
+    rig.answer(1, 5, range(3)).answer(1, 5, range(3, 3))
+    assert [x.received for x in rig.said(1, Ack)] == [8, 16, 24]
+
+
+def test_requests_are_answered_in_the_order_of_their_arrival():
+    rig = Rig().request(2, 6).request(1, 6).start(6)
+    assert next(j for j, x in rig.protocol.outbox if isinstance(x, Piece)) == 2
+
+
+def test_a_new_request_or_a_cancel_ends_what_was_under_way():
+    for replace in lambda rig: rig.request(1, 9), lambda rig: rig.hear(1, Cancel(0)):
+        rig = Rig().request(1, 5)
+        first = rig.last
+        replace(rig).served(1)
+        assert not rig.hear(1, Ack(first.number, 16)).served(1)
+    assert not Rig().request(1, 6).hear(1, Cancel(0)).start(6).served(1)
+    rig = Rig().request(1, 4)
+    first = rig.last
+    rig.request(1, 5).served(1)
+    assert not rig.hear(1, first).hear(1, Ack(first.number, 16)).served(1)
+
+
+def test_a_model_that_has_begun_in_time_is_not_given_up():
+    rig = Rig().answer(1, 5, range(2)).start(6).answer(1, 5, range(2, 8))
+    assert not rig.said(1, Cancel)
+
+
+def test_a_request_that_has_to_wait_gets_a_status_unless_that_is_usual():
+    rig = Rig().request(1, 6)
+    assert not rig.said(1, Status)
+    assert rig.hear(1, rig.last).said(1, Status)
+    rig = Rig().following()
+    assert rig.request(2, 6).said(2, Status)
+    rig.answer(1, 20).decide()
+    rig.said(2, Status)
+    assert rig.request(2, 7).said(2, Status)[0].step == 20
+
+
+# Following.
+
+
+def test_a_follower_tells_those_who_wait_when_it_will_take_part():
+    rig = Rig().request(2, 6).following()
+    assert len(rig.said(2, Cancel)) == 1
+    assert [x.step for x in rig.said(2, Status)] == [None]
+    assert [x.step for x in rig.answer(1, 21, range(8)).said(2, Status)] == [21]
+    assert rig.own_status().step == 21
+    assert len(rig.said(1, Request)) == 2
+    assert not rig.request(2, 5).served(2)
+    rig = Rig().request(2, 6).answer(1, 5)
+    assert not rig.said(2, Status)
+
+
+def test_a_follower_forgets_its_own_models_and_wishes():
+    rig = Rig().following().answer(1, 20)
+    rig.said(2, Request)
+    assert isinstance(rig.decide(), Adopt)
+    assert rig.protocol.process == 1
+    assert not rig.said(2, Request)
+    assert not rig.request(2, 5).served(2)
+    assert rig.close() == Mix({})
+    rig = Rig().following().answer(1, 20)
+    rig.decide()
+    assert rig.start(20).request(2, 5).served(2) == {20}
+
+
+def test_an_outer_state_is_not_taken_for_a_model():
+    rig = (
+        Rig(complete(2), OUTER, links=[1]).following().answer(1, 20, kind=Kind.HANDOVER)
+    )
+    rig.decide()
+    assert isinstance(rig.start(20).decide(), Wait)
+
+
+def test_the_outer_state_is_handed_over_between_exchanges():
+    rig = Rig(layout=OUTER, step=None)
+    rig.protocol.hand_over(Snapshot(5, MODEL), 0.0)
+    assert not rig.start(5).request(1, None, Kind.HANDOVER, "outer").served(1)
+    rig.protocol.hand_over(Snapshot(6, MODEL), 0.0)
+    assert rig.served(1) == {6}
+    assert rig.own_status().step == 6
+    assert rig.request(1, None, Kind.HANDOVER, "another").served(1) == {5}
+
+
+def test_a_follower_gives_up_on_a_leader_that_is_silent():
+    rig = Rig(complete(2), links=[1]).wait(100).following()
+    assert rig.decide() == Wait(110)
+    rig.said(1, Cancel)
+    rig.wait(10).decide()
+    assert rig.protocol.phase is Phase.TRAINING
+    assert rig.said(1, Cancel)
+    rig = Rig(step=None, meet=60.0).status(1)
+    assert rig.decide() == Wait(60)
+    assert rig.wait(60).decide() == Mix({}, [])
+
+
+def test_a_follower_gives_up_on_a_leader_that_is_replaced_or_refused():
+    """The leader's new process has an untrained model."""
+    rig = Rig().following()
+    rig.link(2, False)
+    assert rig.protocol.phase is Phase.FOLLOWING
+    rig.link(1, False, True)
+    assert rig.protocol.phase is not Phase.FOLLOWING
+    rig = Rig().following().status(1, layout="other")
+    rig.decide()
+    assert rig.protocol.phase is Phase.TRAINING
+    # What has arrived is still adopted.
+    rig = Rig().following().answer(1, 20)
+    rig.link(1, False)
+    assert isinstance(rig.decide(), Adopt)
+
+
+def test_a_model_to_adopt_may_be_older_than_the_one_that_it_wanted():
+    rig = Rig().alone()
+    rig.link(1, True)
+    rig.decide()
+    rig.status(1, step=2).decide()
+    assert rig.answer(1, 2).decide().model.answer.step == 2
+    assert rig.protocol.process == 2
+
+
+# Alone.
+
+
+def test_a_peer_is_alone_if_it_has_trained_and_has_lost_all_links():
+    assert Rig().alone().protocol.phase is Phase.ALONE
+    assert Rig(links=[]).protocol.phase is Phase.TRAINING
+    rig = Rig(step=None).alone()
+    assert rig.protocol.phase is Phase.TRAINING
+    assert rig.start(0).protocol.phase is Phase.ALONE
+
+
+def test_a_peer_that_was_alone_serves_only_those_who_follow_it():
+    rig = Rig().alone()
+    rig.link(1, True)
+    assert not rig.request(1, 5).served(1)
+    assert rig.request(1, None, Kind.HANDOVER).served(1) == {5}
+
+
+def test_a_peer_that_returns_asks_anew_and_uses_no_old_model():
+    rig = Rig(complete(3, None)).status(1, Phase.MEETING, 0).answer(1, 5).alone()
+    rig.wait(100).start(6).link(1, True)
+    assert rig.decide() == Wait(103)
+    assert rig.said(1, Status)[-1].is_question
+    assert rig.status(1, Phase.MEETING, 0).wait(3).decide().models == {}
+
+
+def test_a_neighbor_that_has_left_or_is_refused_is_not_awaited_to_meet():
+    rig = Rig(step=None, meet=60.0).status(1, Phase.MEETING, 0)
+    rig.link(1, False)
+    rig.status(2, Phase.MEETING, 0).link(2, False)
+    assert not rig.said(1, Status)[1:]
+    assert isinstance(rig.decide(), Mix)
+    rig = Rig(complete(2), links=[1]).alone()
+    rig.link(1, True)
+    rig.decide()
+    assert isinstance(rig.status(1, layout="other").decide(), Mix)
+
+
+# The end.
+
+
+def test_a_closing_peer_ends_its_uploads_and_begins_only_those_that_are_due():
+    rig = Rig(complete(3, None)).request(1, None)
+    number = rig.last.number
+    assert isinstance(rig.close(), Wait)
+    assert not rig.request(2, None).served(2)
+    assert rig.hear(1, Ack(number, BYTES)).decide() == Mix({})
+    rig = Rig()
+    rig.close()
+    assert rig.request(1, 5).served(1) == {5}
+
+
+def test_nothing_is_due_to_a_neighbor_that_had_another_partner():
+    rig = Rig(Pairs(), links=[1]).answer(1, 5, (), form=Form.WITHHELD)
+    assert rig.decide() == Mix({}, [])
+    assert rig.close() == Mix({})
+
+
+def test_a_last_model_is_no_model_of_a_step_and_is_delivered():
+    rig = Rig(complete(3, None), COMPRESSED).answer(1, 5)
+    rig.exchange = rig.protocol.fetch(Kind.RESULT, 0, Snapshot(0, MODEL), [1, 2], 0.0)
+    rig.status(1, Phase.CLOSING).answer(2, 0, kind=Kind.RESULT).link(2, False)
+    assert [*rig.decide(math.inf).models] == [2]
+    assert isinstance(rig.close(), Wait)
