@@ -416,7 +416,7 @@ class Protocol:
 
     def _adopt(self, leader: Neighbor, model: Held, now: float) -> Adopt:
         """Forgets this peer's own models, and all that it wanted or owed."""
-        if self._has_trained and model.answer.step <= self._step:
+        if model.answer.step <= self._step:
             self.process += 1  # Its steps will repeat.
         self._step = model.answer.step
         self._offers = {kind: Offers(self._layout.max_changes) for kind in Kind}

@@ -208,6 +208,12 @@ def test_a_newer_model_is_kept_for_its_step():
     assert [*rig.start(6).decide().models] == [1]
 
 
+def test_a_model_serves_several_steps_within_the_staleness():
+    rig = Rig(complete(2, 2), links=[1]).answer(1, 5)
+    rig.decide()
+    assert [*rig.start(6).decide().models] == [1]
+
+
 def test_a_model_is_not_kept_for_a_neighbor_that_was_too_late():
     rig = Rig(complete(2), links=[1])
     rig.wait(3).decide()
@@ -270,7 +276,7 @@ def test_changes_of_what_it_does_not_hold_are_refused(kind, caplog):
 # Requests.
 
 
-def test_requests_are_repeated_once_per_second_and_acknowledged_in_batches():
+def test_requests_are_repeated_once_per_second_and_acknowledged_in_batches(monkeypatch):
     rig = Rig(step=None, meet=60.0).status(1, Phase.MEETING, 0)
     for _ in range(25):
         rig.wait(0.1).protocol.tick(rig.now)
@@ -279,8 +285,8 @@ def test_requests_are_repeated_once_per_second_and_acknowledged_in_batches():
     for _ in range(25):
         rig.wait(0.1).protocol.tick(rig.now)
     assert len(rig.said(1, Request)) == 3
-    rig.answer(1, 5, range(3)).answer(1, 5, range(3, 3))
-    assert [x.received for x in rig.said(1, Ack)] == [8, 16, 24]
+    monkeypatch.setattr("decentral_jax.peers._neighbor.WINDOW", 4 * 24)
+    assert [x.received for x in rig.answer(1, 5).said(1, Ack)] == [24, 48, 64]
 
 
 def test_requests_are_answered_in_the_order_of_their_arrival():
@@ -395,7 +401,7 @@ def test_a_model_to_adopt_may_be_older_than_the_one_that_it_wanted():
     rig = Rig().alone()
     rig.link(1, True)
     rig.decide()
-    rig.status(1, step=2).decide()
+    assert rig.wait(1).status(1, step=2).decide() == Wait(11)
     assert rig.answer(1, 2).decide().model.answer.step == 2
     assert rig.protocol.process == 2
 
@@ -427,10 +433,11 @@ def test_a_peer_that_returns_asks_anew_and_uses_no_old_model():
 
 
 def test_a_neighbor_that_has_left_or_is_refused_is_not_awaited_to_meet():
-    rig = Rig(step=None, meet=60.0).status(1, Phase.MEETING, 0)
-    rig.link(1, False)
+    rig = Rig(step=None, meet=60.0)
+    rig.link(1, False, True)
+    assert len(rig.said(1, Status)) == 2
+    rig.status(1, Phase.MEETING, 0).link(1, False)
     rig.status(2, Phase.MEETING, 0).link(2, False)
-    assert not rig.said(1, Status)[1:]
     assert isinstance(rig.decide(), Mix)
     rig = Rig(complete(2), links=[1]).alone()
     rig.link(1, True)
