@@ -256,7 +256,7 @@ class Routes:
 
     def _dialing(self, address: str, peer: int | None, now: float) -> _Link:
         for link in self._links.values():
-            if link.session is None and (link.address, link.peer) == (address, peer):
+            if (link.address, link.peer) == (address, peer):
                 return link
         link = _Link(self._wires.dial(address), now, address, peer)
         self._links[link.connection] = link

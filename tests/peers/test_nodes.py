@@ -269,6 +269,8 @@ def test_a_node_repeats_requests_forgets_silent_peers_and_reports():
     node = net.nodes[0]
     node.protocol.decide(node.protocol.meet(net.now, 0.0), Patience(0.0, 0.0), net.now)
     node.protocol.start(Snapshot(0, ()), net.now)
+    node.take([], net.now)
+    assert isinstance(sent[-1], _wire.Request)
     node.metrics = {"loss": 0.5}
     send(_wire.Query())
     (report,) = [x for x in sent if isinstance(x, _wire.Report)]

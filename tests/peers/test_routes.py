@@ -118,7 +118,7 @@ def test_a_peer_that_cannot_be_dialed_is_reached_by_its_relay_for_a_while():
         ("relay", Cancel(2)),
     ]
     assert rig.wait(61).tell(2, 3).addresses() == [TWO.address] * 2
-    rig = Rig(ONE, TWO._replace(address="")).tell(2, 1)
+    rig = Rig(ONE, TWO._replace(address="")).wait(100).tell(2, 1)
     assert rig.addresses() == [ONE.address]
 
 
@@ -238,3 +238,27 @@ def test_the_address_that_a_peer_announces(options, expected):
     rig.take(Closed(second)).take(Closed(first))
     found.append(rig.greet(rig.dialed[-1], 1, seen="3.3.3.3").membership.own.address)
     assert found[: len(expected)] == expected
+
+
+def test_an_address_that_has_worked_survives_a_new_relay():
+    rig = Rig(ONE).greet("accepted", 4, dialed="gate:9").tell(1, 0)
+    assert (
+        rig.greet(rig.dialed[0], 1, seen="1.1.1.1").membership.own.address == "gate:9"
+    )
+
+
+def test_a_connection_is_idle_from_its_greeting_on():
+    rig = Rig(membership=Listed(0, {0: OWN}))
+    rig.membership.keeps = lambda _: False
+    rig.routes.dial(SEED, None, 0.0)
+    assert not rig.wait(4).greet(rig.dialed[0], 1).wait(4).closed
+
+
+def test_of_too_many_peers_each_list_names_others():
+    rig = Rig(*(Member(k, f"{'a' * 250}:1") for k in range(2, 600))).greet(
+        "accepted", 1
+    )
+    for _ in range(2):
+        rig.hear("accepted", 1, Members([], True))
+    first, second = ({s.member for s in x.sightings} for _, x in rig.told(Members))
+    assert first != second
