@@ -30,6 +30,7 @@ from decentral_jax.peers._wire import (
     Cancel,
     Form,
     Kind,
+    Phase,
     Piece,
     ProtocolMessage,
     Request,
@@ -96,6 +97,7 @@ class Neighbor:
         self.heard_at = -math.inf  # of progress; ahead of now while it is busy
         self._delivered: dict[Kind, int] = {}  # the steps that it has acknowledged
         self._last_request = -1
+        self._handed_over: int | None = None  # the step that it gets to adopt
         if is_up:
             self.first_status = None
 
@@ -107,8 +109,8 @@ class Neighbor:
     @property
     def silent_since(self) -> float:
         """The time, possibly in the future, from which a peer's timeout counts."""
-        is_under_way = self.is_receiving or self.upload is not None
-        return self.heard_at + (STALL if is_under_way else 0.0)
+        is_sending = self.upload is not None and self.upload.acknowledged is not None
+        return self.heard_at + (STALL if is_sending or self.is_receiving else 0.0)
 
     @property
     def lacks_due(self) -> bool:
@@ -116,6 +118,17 @@ class Neighbor:
         if self.due is None:
             return False
         return self._delivered.get(self.due.kind, -1) < self.due.least
+
+    def skips(self, step: int) -> bool:
+        """Returns whether the neighbor has said that it takes no part in a step."""
+        if self.status is None:
+            return False
+        if self.status.phase in (Phase.FINISHING, Phase.CLOSING, Phase.FAILED):
+            return True
+        # A leader knows its follower's step first. If it went on until the follower
+        # says so, that one could be behind again on each arrival.
+        first = self._handed_over if self.status.step is None else self.status.step
+        return first is None or first > step
 
     # The download.
 
@@ -173,6 +186,8 @@ class Neighbor:
             return download
         if not download.received and self._is_too_old(download):
             self.cancel()
+        elif not download.received:
+            self._acknowledge(download)  # so that the sender knows that it takes part
         elif download.received - download.acknowledged >= WINDOW // 4:
             self._acknowledge(download)
         return None
@@ -210,6 +225,7 @@ class Neighbor:
             self.turn = next(self._numbers)
             self.upload = None
             self.is_late = False
+            self._handed_over = None
             return True
         if self.upload and self.upload.number == request.number:
             self.send(self.upload.empty_piece())
@@ -243,6 +259,8 @@ class Neighbor:
             form, arrays = Form.CHANGES, [x for change in changes for x in change]
         about = snapshot.name, snapshot.process, snapshot.step, snapshot.weight
         answer = Answer(kind, *about, form, len(changes or ()))
+        if request.kind is Kind.HANDOVER:
+            self._handed_over = snapshot.step
         self.request = None
         self.upload = Upload(request.number, answer, arrays)
         for piece in self.upload.first_pieces():
@@ -253,7 +271,7 @@ class Neighbor:
         upload = self.upload
         if upload is None or ack.number != upload.number:
             return
-        if ack.received > upload.acknowledged:
+        if upload.acknowledged is None or ack.received > upload.acknowledged:
             upload.acknowledged = ack.received
             self.heard_at = now
         if ack.received < upload.size:

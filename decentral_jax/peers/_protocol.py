@@ -489,7 +489,7 @@ class Protocol:
             self._schedule.staleness is None
             or neighbor.is_late
             or self._usable(neighbor, exchange)
-            or _skips(neighbor.status, exchange.step)
+            or neighbor.skips(exchange.step)
         )
 
     def _usable(self, neighbor: Neighbor, exchange: Exchange) -> Held | None:
@@ -514,7 +514,7 @@ class Protocol:
             neighbor.release(exchange.step)
             if neighbor.wanted is None:  # It had another partner.
                 neighbor.due = None
-            elif neighbor.is_up and not _skips(neighbor.status, exchange.step):
+            elif neighbor.is_up and not neighbor.skips(exchange.step):
                 late.append(j)
         if self._schedule.staleness == 0 and not self._layout.change:
             for neighbor in self.neighbors.values():
@@ -626,7 +626,7 @@ class Protocol:
         """Returns whether a model of a neighbor is on its way, or will be next."""
         if neighbor.download is None or now >= neighbor.silent_since:
             return False
-        return neighbor.is_receiving or not _skips(neighbor.status, self._step)
+        return neighbor.is_receiving or not neighbor.skips(self._step)
 
     def _take_status(self, neighbor: Neighbor, status: Status, now: float) -> None:
         if status.is_question:
@@ -670,11 +670,3 @@ class Protocol:
 def _deadline(neighbor: Neighbor, patience: Patience) -> float:
     """Returns the time at which a neighbor has been silent for too long."""
     return max(patience.since, neighbor.silent_since) + patience.seconds
-
-
-def _skips(status: Status | None, step: int) -> bool:
-    """Returns whether a neighbor has said that it will not take part in a step."""
-    if status is None:
-        return False
-    has_ended = status.phase in (Phase.FINISHING, Phase.CLOSING, Phase.FAILED)
-    return has_ended or status.step is None or status.step > step

@@ -133,7 +133,7 @@ class Upload:
         self.answer = answer
         self._cursor = _Cursor(arrays)
         self.size = self._cursor.size
-        self.acknowledged = 0
+        self.acknowledged: int | None = None  # bytes; None before any acknowledgment
 
     def first_pieces(self) -> list[Piece]:
         """Returns the pieces with which the answer begins."""
@@ -143,9 +143,8 @@ class Upload:
     def next_pieces(self) -> list[Piece]:
         """Returns the pieces for which the window has room."""
         pieces = []
-        while (offset := self._cursor.offset) < min(
-            self.size, self.acknowledged + WINDOW
-        ):
+        end = min(self.size, (self.acknowledged or 0) + WINDOW)
+        while (offset := self._cursor.offset) < end:
             views = list(self._cursor.advance(FRAME))
             data = views[0] if len(views) == 1 else b"".join(views)
             pieces.append(Piece(self.number, self.answer, offset, data))

@@ -184,7 +184,12 @@ def test_each_piece_and_acknowledgment_prolongs_the_wait():
     rig = Rig(complete(2), links=[1]).answer(1, 5, range(2))
     assert rig.wait(8).answer(1, 5, range(2, 4)).decide() == Wait(8 + 10 + 3)
     rig = Rig(complete(2), links=[1]).request(1, 5)
-    assert rig.wait(2).hear(1, Ack(rig.last.number, 8)).decide() == Wait(2 + 10 + 3)
+    assert rig.wait(2).hear(1, Ack(rig.last.number, 0)).decide() == Wait(2 + 10 + 3)
+    assert rig.wait(2).hear(1, Ack(rig.last.number, 8)).decide() == Wait(4 + 10 + 3)
+    assert rig.wait(2).hear(1, Ack(rig.last.number, 8)).decide() == Wait(4 + 10 + 3)
+    # A neighbor that has stopped does not even begin.
+    rig = Rig(complete(2), links=[1]).answer(1, 5).start(6).request(1, 6)
+    assert rig.decide() == Wait(3)
 
 
 def test_a_peer_is_busy_while_a_model_is_on_its_way_to_it():
@@ -286,7 +291,7 @@ def test_requests_are_repeated_once_per_second_and_acknowledged_in_batches(monke
         rig.wait(0.1).protocol.tick(rig.now)
     assert len(rig.said(1, Request)) == 3
     monkeypatch.setattr("decentral_jax.peers._neighbor.WINDOW", 4 * 24)
-    assert [x.received for x in rig.answer(1, 5).said(1, Ack)] == [24, 48, 64]
+    assert [x.received for x in rig.answer(1, 5).said(1, Ack)] == [0, 24, 48, 64]
 
 
 def test_requests_are_answered_in_the_order_of_their_arrival():
@@ -336,6 +341,13 @@ def test_a_follower_tells_those_who_wait_when_it_will_take_part():
     assert not rig.request(2, 5).served(2)
     rig = Rig().request(2, 6).answer(1, 5)
     assert not rig.said(2, Status)
+
+
+def test_a_leader_awaits_its_follower_from_the_step_that_it_hands_over():
+    rig = Rig(complete(2), links=[1]).request(1, None, Kind.HANDOVER)
+    assert isinstance(rig.status(1, Phase.FOLLOWING, None).decide(), Wait)
+    # Later, it follows somebody else.
+    assert isinstance(rig.request(1, 5).status(1, Phase.FOLLOWING, None).decide(), Mix)
 
 
 def test_a_follower_forgets_its_own_models_and_wishes():

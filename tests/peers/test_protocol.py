@@ -398,6 +398,15 @@ def test_a_peer_that_returns_downloads_one_model_and_is_awaited(has_outer):
     assert not waits(world, 0, 45 * (2 + has_outer))
 
 
+def test_a_leader_with_fast_steps_does_not_run_away_from_its_follower():
+    """It could take many steps before it hears which one the follower has got."""
+    world = World(complete(2), steps=400, compute=[0.01, 0.01], timeout=0.5, size=1)
+    world.latency = 0.1, 0.1
+    world.at(1.0, world.stop, 1, 3.0).play()
+    assert world.adoptions() == {1: 1}
+    assert world.history[0][-1].used == {1: 399}
+
+
 def test_nobody_waits_for_a_peer_that_waits_for_the_outer_state():
     """It is handed over between two exchanges only."""
     world = World(complete(3), steps=8, has_outer=True, compute=[1.0, 5.0, 1.0])

@@ -52,7 +52,8 @@ def check_with_failures(seed):
     world.play()
     if world.schedule.staleness is not None:
         for peer, history in world.history.items():
-            assert history[-1].step == world.steps - 1
+            # When the first ones end, pairs change, and the last may adopt their model.
+            assert history[-1].step >= world.steps - 1
             if isinstance(world.schedule, Graph):
                 partners = world.schedule.weights(peer, world.steps - 1, ())
                 assert history[-1].used.keys() == partners.keys()

@@ -399,7 +399,7 @@ def add_failures(world):
         world.limit = math.inf
 
     def set_last_step():
-        world.steps = max(map(world.step_of, range(world.number))) + 20
+        world.steps = max(map(world.step_of, range(world.number))) + 12
 
     world.limit = rng.choice([math.inf] * 4 + [0.5])
-    world.at(end, calm).at(end + 3, set_last_step)
+    world.at(end, calm).at(end + 20, set_last_step)
