@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any, Self
 
 from decentral_jax.peers._membership import is_sound
-from decentral_jax.peers._routes import Greeted, Routes
+from decentral_jax.peers._routes import Disconnected, Greeted, Routes
 from decentral_jax.peers._sockets import Sockets
 from decentral_jax.peers._wire import (
     MAX_REPORT_BYTES,
@@ -59,7 +59,7 @@ class Observer:
                     case Greeted(hello, address) if is_sound(hello.member):
                         self._answering[address] = hello.member.peer
                         self._members.setdefault(hello.member.peer, hello.member)
-                    case Unreachable(peer):
+                    case Unreachable(peer) | Disconnected(peer):
                         awaited.discard(peer)
                     case Envelope(sender, _, Report() as report):
                         awaited.discard(sender)

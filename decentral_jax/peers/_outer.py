@@ -19,11 +19,6 @@ logger = logging.getLogger(__name__)
 # angle. It is three standard deviations of the cosine of independent random ones.
 LEAST_ENTRIES = 1000
 LEAST_COSINE = 0.1
-# The states of optax that count the steps of a schedule. One has no public name.
-SCHEDULE_STATES = (
-    optax.ScaleByScheduleState,
-    type(optax.schedules.WrappedSchedule(optax.constant_schedule(0.0)).init()),
-)
 
 
 class Outer:
@@ -146,9 +141,11 @@ def _plain(like: Any) -> list[jax.ShapeDtypeStruct]:
 
 def _at_step(state: optax.OptState, step: int) -> optax.OptState:
     """Moves the schedules in a new state of an optimizer to a step."""
+    # The state of a schedule in `optax.inject_hyperparams` has no public name.
+    injected = optax.schedules.WrappedSchedule(optax.constant_schedule(0.0)).init()
 
     def is_schedule(node: Any) -> bool:
-        return isinstance(node, SCHEDULE_STATES)
+        return isinstance(node, optax.ScaleByScheduleState | type(injected))
 
     def moved(node: Any) -> Any:
         if not is_schedule(node):
