@@ -26,5 +26,6 @@ with dj.peers.Peer(np.zeros(3, np.float32), ring) as peer:
         pending = peer.start(params)  # the models travel during the next line
         updates, opt_state = updates_of(params, opt_state, (x, x @ np.arange(1.0, 4.0)))
         params = optax.apply_updates(pending.mixed(), updates)
+    params = peer.finish(params)  # the mean of all peers, with the same bits at each
 
 print(np.asarray(params).round(2))
