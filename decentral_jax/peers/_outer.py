@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from decentral_jax._core.keys import is_key, unwrap_keys, wrap_keys
 from decentral_jax._core.numbers import cast_like, wide_copy
 from decentral_jax.peers._models import array_types, name_of
 from decentral_jax.peers._rule import OuterState, Rule, is_finite
@@ -38,7 +39,7 @@ class Outer:
         start = jax.tree.map(wide_copy, params)
         self.state: OuterState | None = start, self._optimizer.init(start)
         self.is_initial = True  # whether the state is still this one
-        self._like = jax.eval_shape(lambda: self.state)
+        self._like = jax.tree.map(_like, self.state)
         # Compile the functions once per object.
         self._advance = jax.jit(rule.advance)
         self._displaced = jax.jit(
@@ -90,19 +91,12 @@ class Outer:
 
     def handover(self) -> Arrays:
         """Returns the state as arrays, for a peer that follows this one."""
-        return [
-            jax.random.key_data(x) if _is_key(x) else x
-            for x in jax.tree.leaves(self.state)
-        ]
+        return _plain(self.state)
 
     def take_over(self, arrays: Arrays) -> None:
         """Inverts `handover`. If the model is not finite, this peer keeps its own."""
         likes, structure = jax.tree.flatten(self._like)
-        leaves = [
-            jax.random.wrap_key_data(x, dtype=like.dtype) if _is_key(like) else x
-            for x, like in zip(arrays, likes, strict=True)
-        ]
-        state = structure.unflatten(leaves)
+        state = structure.unflatten(map(wrap_keys, arrays, likes))
         if self.state is None or is_finite(state[0]):
             self.restore(state)
 
@@ -119,7 +113,7 @@ class Outer:
         present = jax.tree.leaves(self.state) or likes
 
         def placed(x, like, old):
-            x = x if _is_key(like) else np.asarray(x, like.dtype)
+            x = x if is_key(like) else np.asarray(x, like.dtype)
             is_placed = isinstance(old, jax.Array) and old.committed
             return jnp.copy(jax.device_put(x, old.sharding if is_placed else None))
 
@@ -127,16 +121,14 @@ class Outer:
         self.is_initial = False
 
 
-def _is_key(x: Any) -> bool:
-    return jnp.issubdtype(getattr(x, "dtype", float), jax.dtypes.prng_key)
+def _like(x: Any) -> Any:
+    """Returns the shape and dtype of an array. A PRNG key stays, for `wrap_keys`."""
+    return x if is_key(x) else jax.ShapeDtypeStruct(np.shape(x), jnp.result_type(x))
 
 
-def _plain(like: Any) -> list[jax.ShapeDtypeStruct]:
-    """Returns the shapes and dtypes of leaves, with integers in place of PRNG keys."""
-    return [
-        jax.eval_shape(jax.random.key_data, x) if _is_key(x) else x
-        for x in jax.tree.leaves(like)
-    ]
+def _plain(tree: Any) -> list[Any]:
+    """Returns the leaves of a tree, with integers in place of PRNG keys."""
+    return list(map(unwrap_keys, jax.tree.leaves(tree)))
 
 
 def _at_step(state: optax.OptState, step: int) -> optax.OptState:
