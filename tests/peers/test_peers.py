@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+import zmq
 from jax import lax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
@@ -841,3 +842,17 @@ def test_the_last_model_leaves_out_what_is_not_finite_and_says_so(caplog):
         assert x.dtype == jnp.bfloat16
         assert x.tolist() == [2, 2, 2]
     assert caplog.text.count("is the mean of only 3 of 4 peers") == N
+
+
+def test_with_a_key_a_peer_listens_behind_its_public_address(board, monkeypatch):
+    """It does not override `bind`, nor take another port if its own is in use."""
+    monkeypatch.setenv("DECENTRAL_JAX_KEY", "1a" * 32)
+    given = ALONE | {"addresses": ["192.0.2.1:7000"]}
+    with dj.peers.Peer(jnp.zeros(2), **given) as peer:
+        assert (peer.address, [*board.listeners]) == (
+            "192.0.2.1:7000",
+            ["127.0.0.1:7000"],
+        )
+        for options in {"bind": "192.0.2.1:7001"}, {"addresses": ["127.0.0.1:7000"]}:
+            with pytest.raises(zmq.ZMQError):
+                dj.peers.Peer(jnp.zeros(2), **given | options)
