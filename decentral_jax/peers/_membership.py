@@ -135,10 +135,11 @@ class Joined:
     def take(self, event: RouteEvent, routes: Routes, now: float) -> None:
         match event:
             case Greeted(hello, dialed) if hello.member.peer >= 0:  # no observer
+                is_new = hello.member.peer not in self.members
                 self._learn(Sighting(hello.member, 0.0), now)
                 self._learn_own_address(hello)
                 self._choose_relay(routes)
-                if dialed:
+                if dialed and is_new:  # It may know others that nobody here does.
                     self._tell(hello.member.peer, routes, now)
             case Disconnected(peer, was_in_use):
                 self._choose_relay(routes)
@@ -196,10 +197,13 @@ class Joined:
 
     def _learn(self, sighting: Sighting, now: float) -> None:
         member, age = sighting
-        is_recent = 0 <= age <= FORGET_AFTER
-        if member.peer == self.own.peer or not is_recent or not is_sound(member):
+        if member.peer == self.own.peer or not 0 <= age <= FORGET_AFTER:
             return
-        seen = self._seen.setdefault(member.peer, _Seen(member, -math.inf))
+        seen = self._seen.get(member.peer) or _Seen(member, -math.inf)
+        is_known = seen.member == member and seen.is_present
+        if not (is_known or is_sound(member)):
+            return
+        self._seen[member.peer] = seen
         if member.revision > seen.member.revision:
             seen.member = member
             self._has_news = True

@@ -262,3 +262,8 @@ def test_of_too_many_peers_each_list_names_others():
         rig.hear("accepted", 1, Members([], True))
     first, second = ({s.member for s in x.sightings} for _, x in rig.told(Members))
     assert first != second
+
+
+def test_a_connection_to_a_known_peer_brings_no_further_gossip():
+    rig = Rig(ONE).tell(1, 0)
+    assert not rig.greet(rig.dialed[0], 1).told(Members)
