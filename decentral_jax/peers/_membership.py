@@ -161,8 +161,11 @@ class Joined:
             return
         self._told_at = now
         self._has_news = False
-        for seen in self._seen.values():
-            if now > seen.heard_at + FORGET_AFTER:
+        for peer, seen in self._seen.items():
+            # On a slow link, heartbeats show more often than messages that it is there.
+            if seen.is_present and routes.is_connected(peer):
+                seen.heard_at = now
+            elif now > seen.heard_at + FORGET_AFTER:
                 self._lose(seen, now)
         present = list(self.members)
         if present:

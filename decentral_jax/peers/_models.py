@@ -60,6 +60,7 @@ class Models:
         leaves, self._structure = jax.tree.flatten(params)
         types = [jax.ShapeDtypeStruct(np.shape(x), jnp.result_type(x)) for x in leaves]
         self._index = index
+        self._has_radius = rule.radius is not None
         self._packing = Packing(types, rule)
         model = array_types(self._packing.model)
         change = array_types(self._packing.change)
@@ -151,7 +152,9 @@ class Models:
             release_free_memory()  # Now a peer needs the most.
         models = [self._placed(arrays) for arrays, _ in others]
         weights = np.array([weight for _, weight in others])
-        mixed = self._packing.mix(own, self._placed(public), models, weights, step)
+        # Each argument takes time to pass, and only a radius needs the step.
+        seed = step if self._has_radius else None
+        mixed = self._packing.mix(own, self._placed(public), models, weights, seed)
         return self._tree(mixed)
 
     def average(self, models: Sequence[Arrays], weights: Sequence[float]) -> Packed:
@@ -216,7 +219,7 @@ class Packing:
         public: Packed,
         others: list[Packed],
         weights: jax.Array,
-        step: jax.Array,
+        step: jax.Array | None,
     ) -> list[jax.Array]:
         total = list(map(wide, own))
         for other, weight in zip(others, weights, strict=True):

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from decentral_jax.peers._transfers import (
+    SMALL_BYTES,
     WINDOW,
     Copy,
     Download,
@@ -97,6 +98,8 @@ class Neighbor:
         self.heard_at = -math.inf  # of progress; ahead of now while it is busy
         self._delivered: dict[Kind, int] = {}  # the steps that it has acknowledged
         self._last_request = -1
+        # That of a small answer. It waits for a moment, in case a request can carry it.
+        self._held_back: Ack | None = None
         self._handed_over: int | None = None  # the step that it gets to adopt
         if is_up:
             self.first_status = None
@@ -144,7 +147,9 @@ class Neighbor:
             name = origin.name
             base = Copy(origin.arrays)
         layouts = self._layout.name, self._layout.handover_name
-        request = Request(next(self._numbers), *want, name, *layouts)
+        completed = self._held_back.number if self._held_back else -1
+        self._held_back = None
+        request = Request(next(self._numbers), *want, name, *layouts, completed)
         self.download = Download(request, base, now)
         self.send(request)
 
@@ -156,6 +161,9 @@ class Neighbor:
 
     def repeat_if_due(self, now: float) -> None:
         """Says again what this peer has asked for, and how much has arrived."""
+        if self._held_back:
+            self.send(self._held_back)
+            self._held_back = None
         download = self.download
         if download and now >= download.asked_at + REPEAT:
             download.asked_at = now
@@ -181,7 +189,10 @@ class Neighbor:
             download.write(piece)
             self.heard_at = now
         if download.is_complete:
-            self._acknowledge(download)
+            if download.received > SMALL_BYTES:
+                self._acknowledge(download)
+            else:
+                self._held_back = Ack(piece.number, download.received)
             self.download = None
             return download
         if not download.received and self._is_too_old(download):
@@ -219,6 +230,8 @@ class Neighbor:
 
     def note_request(self, request: Request) -> bool:
         """Keeps a request until `serve` can answer it. Returns whether it is new."""
+        if self.upload and self.upload.number == request.completed:
+            self._end_upload(self.upload)
         if request.number > self._last_request:
             self._last_request = request.number
             self.request = request
@@ -277,7 +290,10 @@ class Neighbor:
         if ack.received < upload.size:
             for piece in upload.next_pieces():
                 self.send(piece)
-            return
+        else:
+            self._end_upload(upload)
+
+    def _end_upload(self, upload: Upload) -> None:
         self.upload = None
         if upload.answer.form is not Form.WITHHELD:
             self._delivered[upload.answer.kind] = upload.answer.step

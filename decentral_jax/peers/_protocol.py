@@ -302,7 +302,8 @@ class Protocol:
         neighbor = self.neighbors.get(sender)
         if neighbor is None or not neighbor.is_up:
             return
-        before = neighbor.download, neighbor.answer, neighbor.upload
+        download = neighbor.download, neighbor.answer
+        silent_since = neighbor.silent_since
         match message:
             case Status():
                 self._take_status(neighbor, message, now)
@@ -314,12 +315,16 @@ class Protocol:
                 neighbor.note_ack(message, now)
             case Cancel():
                 neighbor.note_cancel(message)
-        # Most messages only continue a transfer, which changes no decision.
-        after = neighbor.download, neighbor.answer, neighbor.upload
-        self.has_news |= before != after or isinstance(message, Status | Request)
+        # Most messages change no decision, and waking the program takes time.
+        self.has_news |= (
+            self.phase is not Phase.TRAINING
+            or isinstance(message, Status)
+            or download != (neighbor.download, neighbor.answer)
+            or neighbor.silent_since < silent_since
+        )
 
     def tick(self, now: float) -> None:
-        """Repeats what may have been lost."""
+        """Sends what was held back, and repeats what may have been lost."""
         for neighbor in self.neighbors.values():
             neighbor.repeat_if_due(now)
         if now >= self._asked_for_statuses + REPEAT:

@@ -276,13 +276,13 @@ class Routes:
 
     def _receive(self, link: _Link, event: Arrived, now: float) -> None:
         try:
-            envelope = _wire.decode(event.frames, self._max_bytes)
+            envelopes = _wire.decode(event.frames, self._max_bytes)
         except OtherVersionError as error:
             self._refuse_version(link, event.host, str(error))
             return
         except ValueError:
             return  # Others may send anything.
-        sender, receiver, message = envelope
+        sender, receiver, message = envelopes[0]
         if link.session is None:
             if isinstance(message, Hello):
                 self._take_hello(link, message, receiver, event.host, now)
@@ -292,24 +292,23 @@ class Routes:
         if link.session != self._greeted[link.peer][-1].session:
             return  # The process has a successor.
         if receiver is not None and receiver != self._directory.own.peer:
-            self._pass_on(link, envelope, event.frames, now)
+            self._pass_on(link, receiver, event.frames, now)
         elif isinstance(message, Unreachable):
             if not self.is_connected(message.peer):
                 self._give_up(message.peer)
         else:
             if sender != link.peer:
                 self._relayed_by[sender] = link
-            self.events.append(envelope)
+            self.events += envelopes
 
     def _pass_on(
-        self, source: _Link, envelope: Envelope, frames: Sequence[Data], now: float
+        self, source: _Link, receiver: int, frames: Sequence[Data], now: float
     ) -> None:
-        assert envelope.receiver is not None
-        if target := self._current(envelope.receiver):
+        if target := self._current(receiver):
             self._transmit(target, frames, now)
         else:
             own = self._directory.own.peer
-            refusal = Envelope(own, None, Unreachable(envelope.receiver))
+            refusal = Envelope(own, None, Unreachable(receiver))
             self._transmit(source, _wire.encode(refusal), now)
 
     def _refuse_version(self, link: _Link, host: str, problem: str) -> None:

@@ -112,13 +112,14 @@ class Rule:
             difference = clipped(difference, self.radius)
         return jax.tree.map(lambda d: weighted(d, weight), difference)
 
-    def rounded(self, model: PyTree, like: PyTree, step: jax.Array) -> PyTree:
+    def rounded(self, model: PyTree, like: PyTree, step: jax.Array | None) -> PyTree:
         """Casts a mixed model to the dtypes of `like`."""
         nearest = cast_like(model, like)
         if self.radius is None or not is_narrow(like):
             return nearest
         # A clipped move, spread over many entries, may be too small to change any of
         # them. Rounding up or down at random keeps it in the mean.
+        assert step is not None
         leaves, structure = jax.tree.flatten(model)
         key = jax.random.fold_in(jax.random.key(1), step)
         keys = jax.random.split(key, len(leaves))

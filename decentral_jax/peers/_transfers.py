@@ -13,9 +13,18 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral_jax.peers._wire import FRAME, Answer, Form, Kind, Piece, Request
+from decentral_jax.peers._wire import (
+    DATA_FRAMES,
+    FRAME,
+    Answer,
+    Form,
+    Kind,
+    Piece,
+    Request,
+)
 
-WINDOW = 32 * FRAME
+PIECE = DATA_FRAMES * FRAME
+WINDOW = 8 * PIECE
 MAX_CHANGES = 1000  # in one answer
 # Larger answers begin with a piece without data, which arrives soon on any link.
 SMALL_BYTES = FRAME // 16
@@ -113,6 +122,11 @@ class _Cursor:
         self.size = sum(map(len, self._rest))
         self.offset = 0
 
+    @property
+    def contiguous(self) -> int:
+        """The number of bytes up to the end of the next array."""
+        return len(self._rest[0])
+
     def advance(self, count: int) -> Iterator[memoryview]:
         """Yields views of the next bytes, as many as there are up to `count`."""
         while count and self._rest:
@@ -145,7 +159,9 @@ class Upload:
         pieces = []
         end = min(self.size, (self.acknowledged or 0) + WINDOW)
         while (offset := self._cursor.offset) < end:
-            views = list(self._cursor.advance(FRAME))
+            # Small arrays share a piece, but the rest of a large one is not copied.
+            count = max(min(self._cursor.contiguous, PIECE), FRAME)
+            views = list(self._cursor.advance(count))
             data = views[0] if len(views) == 1 else b"".join(views)
             pieces.append(Piece(self.number, self.answer, offset, data))
         return pieces

@@ -1,7 +1,7 @@
 """The messages of peers, and how they are written as frames.
 
 The first frame is a JSON object with the protocol's version, the message's type, its
-sender and receiver, and its fields. A `Piece` has its data in a second frame.
+sender and receiver, and its fields. A `Piece` has its data in further frames.
 """
 
 import enum
@@ -19,6 +19,8 @@ VERSION = 2
 # Most bytes of a frame. A connection counts as dead if no whole frame arrives in time,
 # so that larger ones would need a faster link.
 FRAME = 256 * bounded_json.KIB
+# Most frames with the data of a message. Each message costs its receiver a wake-up.
+DATA_FRAMES = 4
 # Most bytes of a `Report`, which only `python -m decentral_jax.peers` receives.
 MAX_REPORT_BYTES = 16 * bounded_json.MIB
 LARGEST = 2**63  # integers in messages are smaller
@@ -79,6 +81,7 @@ class Request(NamedTuple):
     held: str  # the name of a model that the asking peer has, or ""
     layout: str  # see `_transfers.Layout.name`
     handover_layout: str
+    completed: int = -1  # an earlier request whose answer has arrived, as by an `Ack`
 
 
 class Answer(NamedTuple):
@@ -206,20 +209,23 @@ class OtherVersionError(ValueError):
 def encode(envelope: Envelope) -> list[Data]:
     """Returns the frames of a message."""
     message = envelope.message
-    has_data = isinstance(message, Piece)
+    is_piece = isinstance(message, Piece)
     header = {
         "version": VERSION,
         "type": type(message).__name__,
         "sender": envelope.sender,
         "receiver": envelope.receiver,
-        "fields": message[:-1] if has_data else message,
+        "fields": message[:-1] if is_piece else message,
     }
-    first = json.dumps(header).encode()
-    return [first, message.data] if has_data else [first]
+    data = memoryview(message.data if is_piece else b"")
+    frames = [data[start : start + FRAME] for start in range(0, len(data), FRAME)]
+    return [json.dumps(header).encode(), *frames]
 
 
-def decode(frames: Sequence[Data], max_bytes: int = FRAME) -> Envelope:
+def decode(frames: Sequence[Data], max_bytes: int = FRAME) -> list[Envelope]:
     """Inverts `encode`. Anything may arrive, so it checks the type of every field.
+
+    Returns one message; or, of a `Piece`, one per frame of data, which spares a copy.
 
     Raises:
       OtherVersionError: If the message is JSON, but not of this version.
@@ -233,14 +239,21 @@ def decode(frames: Sequence[Data], max_bytes: int = FRAME) -> Envelope:
     fields = header.get("fields")
     if kind is None or not isinstance(fields, list):
         raise ValueError("it has no known type")
-    if len(frames) != (2 if kind is Piece else 1):
+    if len(frames) > 1 + DATA_FRAMES * (kind is Piece):
         raise ValueError(f"it has {len(frames)} frames")
+    sender = _reader(int)(header.get("sender"))
     receiver = header.get("receiver")
-    return Envelope(
-        _reader(int)(header.get("sender")),
-        None if receiver is None else _reader(int)(receiver),
-        _reader(kind)([*fields, *frames[1:]]),
-    )
+    receiver = None if receiver is None else _reader(int)(receiver)
+    if kind is not Piece:
+        return [Envelope(sender, receiver, _reader(kind)(fields))]
+    number, answer, offset, _ = _reader(Piece)([*fields, b""])
+    envelopes = []
+    for data in frames[1:] or [b""]:
+        envelopes.append(
+            Envelope(sender, receiver, Piece(number, answer, offset, data))
+        )
+        offset += len(data)
+    return envelopes
 
 
 @functools.cache

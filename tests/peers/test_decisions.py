@@ -483,3 +483,36 @@ def test_a_last_model_is_no_model_of_a_step_and_is_delivered():
     rig.status(1, Phase.CLOSING).answer(2, 0, kind=Kind.RESULT).link(2, False)
     assert [*rig.decide(math.inf).models] == [2]
     assert isinstance(rig.close(), Wait)
+
+
+def test_a_small_answer_is_acknowledged_by_the_next_request_or_a_moment_later():
+    small = PLAIN._replace(model=[ArrayType((1,), np.dtype("f8"))])
+    rig = Rig(layout=small).answer(1, 5, range(1)).answer(2, 5, range(1))
+    first = rig.asked[1].number
+    rig.said(1, Ack)
+    rig.said(2, Ack)
+    rig.protocol.ignored = {2}
+    assert rig.start(6).said(1, Request)[-1].completed == first
+    for _ in range(2):
+        rig.protocol.tick(0.1)
+    assert (len(rig.said(1, Ack)), len(rig.said(2, Ack))) == (0, 1)
+    # The sender then owes nothing.
+    rig = Rig(complete(2), links=[1]).request(1, 5)
+    rig.hear(1, rig.last._replace(number=1, least=6, best=6, completed=0))
+    assert rig.close() == Mix({})
+
+
+def test_only_what_may_end_a_wait_wakes_the_program():
+    rig = Rig().answer(1, 5, range(1)).request(2, 5)
+    number = rig.last.number
+    for event, wakes in (
+        (lambda: rig.answer(1, 5, range(1, 7)), False),
+        (lambda: rig.answer(1, 5, range(7, 8)), True),
+        (lambda: rig.hear(2, Ack(number, 8)), False),
+        (lambda: rig.hear(2, Ack(number, BYTES)), True),
+        (lambda: rig.request(2, 6), False),
+        (lambda: rig.status(2), True),
+    ):
+        rig.protocol.has_news = False
+        event()
+        assert rig.protocol.has_news == wakes

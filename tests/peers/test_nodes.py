@@ -256,7 +256,7 @@ def test_messages_about_many_peers_and_metrics_fit_into_a_frame(monkeypatch):
     monkeypatch.setattr(_wire, "MAX_REPORT_BYTES", _wire.FRAME)
     for question in Members([], True), _wire.Query():
         send(question)
-    members, report = (_wire.decode([frame]).message for frame in sent[-2:])
+    members, report = (_wire.decode([frame])[0].message for frame in sent[-2:])
     assert members.sightings[0].member.peer == 0
     assert len(members.sightings) > 300
     assert report.metrics == [("metrics, too many to show", 100_000)]
@@ -265,7 +265,9 @@ def test_messages_about_many_peers_and_metrics_fit_into_a_frame(monkeypatch):
 def test_a_node_repeats_requests_forgets_silent_peers_and_reports():
     net = internet("public").live(1)
     send, sent = visitor(net), []
-    net.board.of(0).send = lambda _, frames: sent.append(_wire.decode(frames).message)
+    net.board.of(0).send = lambda _, frames: sent.append(
+        _wire.decode(frames)[0].message
+    )
     node = net.nodes[0]
     node.protocol.decide(node.protocol.meet(net.now, 0.0), Patience(0.0, 0.0), net.now)
     node.protocol.start(Snapshot(0, ()), net.now)

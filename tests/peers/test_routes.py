@@ -46,7 +46,7 @@ class Rig:
         return self.dialed[-1]
 
     def send(self, connection, frames):
-        self.sent.append((connection, _wire.decode(frames).message))
+        self.sent.append((connection, _wire.decode(frames)[0].message))
 
     def close(self, connection):
         self.closed.append(connection)
@@ -202,11 +202,16 @@ def test_a_peer_gossips_at_once_with_whom_it_dials_and_then_each_second():
 
 
 def test_a_peer_is_forgotten_unless_somebody_hears_from_it():
-    rig = Rig(TWO).greet("accepted", 1).gossip(8).hear("accepted", 1, Cancel(0))
-    assert [*rig.gossip(4).membership.members] == [1]
+    """One has a connection, and the messages of another one come by that."""
+    three = Member(3, "10.0.0.3:7")
+    rig = Rig(TWO, three).greet("accepted", 1).gossip(8)
+    rig.hear("accepted", 3, Cancel(0), 0)
+    rig.greet("second", 4).gossip(4)
+    assert sorted(rig.membership.members) == [1, 3, 4]
+    assert sorted(rig.gossip(11).membership.members) == [1, 4]
     # What others have heard before that does not bring it back.
-    assert [*rig.learn(TWO, age=5.0).membership.members] == [1]
-    assert sorted(rig.learn(TWO, age=0.0).membership.members) == [1, 2]
+    assert 3 not in rig.learn(three, age=9.0).membership.members
+    assert 3 in rig.learn(three, age=0.0).membership.members
 
 
 def test_a_peer_without_others_dials_all_seeds_but_not_itself():

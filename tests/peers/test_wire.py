@@ -30,7 +30,15 @@ def test_every_message_arrives_as_it_was():
     assert tuple(map(type, MESSAGES)) == typing.get_args(_wire.Message)
     for message in MESSAGES:
         envelope = Envelope(1, None, message)
-        assert repr(_wire.decode(_wire.encode(envelope))) == repr(envelope)
+        arrived = _wire.decode([*map(bytes, _wire.encode(envelope))])
+        assert repr(arrived) == repr([envelope])  # with the same types
+
+
+def test_a_large_piece_travels_in_frames(monkeypatch):
+    monkeypatch.setattr(_wire, "FRAME", 3)
+    frames = _wire.encode(Envelope(1, 2, _wire.Piece(1, ANSWER, 16, b"weights")))
+    pieces = [x.message[2:] for x in _wire.decode(frames)]
+    assert pieces == [(16, b"wei"), (19, b"ght"), (22, b"s")]
 
 
 def damaged(value):
@@ -46,7 +54,7 @@ def test_a_damaged_message_raises_a_value_error():
     for message in MESSAGES:
         first, *rest = _wire.encode(Envelope(1, 2, message))
         header = json.loads(first)
-        cases = [[first, *rest, b"more"], [first[:-1], *rest], [b"[" * 100_000]]
+        cases = [[first, *rest, *[b"more"] * 4], [first[:-1], *rest], [b"[" * 100_000]]
         for name in header:
             changed = (header | {name: x} for x in damaged(header[name]))
             cases += [[json.dumps(x).encode(), *rest] for x in changed]

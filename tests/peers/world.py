@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 import decentral_jax as dj
-from decentral_jax.peers import _last_model
+from decentral_jax.peers import _last_model, _neighbor, _transfers
 from decentral_jax.peers._last_model import Mean
 from decentral_jax.peers._network import Network
 from decentral_jax.peers._protocol import Adopt, Patience, Protocol
@@ -28,10 +28,10 @@ TICK = 0.5
 
 
 def use_small_pieces(monkeypatch):
-    monkeypatch.setattr("decentral_jax.peers._transfers.FRAME", 8)
-    monkeypatch.setattr("decentral_jax.peers._transfers.SMALL_BYTES", 8)
-    for module in "_transfers", "_neighbor":
-        monkeypatch.setattr(f"decentral_jax.peers.{module}.WINDOW", 32)
+    for name, value in {"FRAME": 8, "PIECE": 8, "SMALL_BYTES": 8, "WINDOW": 32}.items():
+        for module in _transfers, _neighbor:
+            if hasattr(module, name):
+                monkeypatch.setattr(module, name, value)
 
 
 def digest_of(arrays):
