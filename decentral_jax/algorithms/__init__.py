@@ -2,7 +2,7 @@
 
 The first argument is the optimizer that each worker runs: a learning rate or schedule
 for plain SGD, or any optax optimizer. The transformations that an algorithm names
-document its other arguments, and the details.
+have the details.
 """
 
 from decentral_jax._core.wording import explain_arguments, suggest_names

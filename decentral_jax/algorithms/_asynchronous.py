@@ -24,10 +24,22 @@ def apam(
     projection: Callable[[optax.Params], optax.Params] | None = None,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    """APAM: AMSGrad on a master whose workers send stale gradients.
+    r"""APAM: AMSGrad on a master whose workers send stale gradients.
 
     The master applies one worker's gradient at a time, computed at an older model. See
     `dj.asynchronous`, which runs any optimizer in this way, and `dj.amsgrad`.
+
+    Args:
+      learning_rate: :math:`\gamma`, a number or a schedule.
+      trace: Whose gradient arrives when; from `dj.traces`, or from a run of
+        `dj.engine.run`.
+      b1: Decay rate of the mean of the gradients.
+      b2: Decay rate of the mean of their squares.
+      eps: A small number that is added to the denominator.
+      weight_decay: The multiple of the parameters to add to each gradient, if any.
+      projection: Maps parameters to the nearest feasible ones, for limits on each
+        parameter by itself.
+      axis_name: Name of the worker axis.
 
     References:
       Xu et al., "Parallel and distributed asynchronous adaptive stochastic gradient

@@ -51,6 +51,17 @@ def ef_sgd(
     for a multiple of `period` steps, or pass `evaluate="averaged"`, which includes all
     that has not been sent.
 
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      compressor: :math:`C`, which shortens what a worker sends; from `dj.compression`.
+      period: Number of steps between two exchanges.
+      feedback: Share of the residual that is kept for later exchanges, in (0, 1].
+      evaluate: The model that `dj.eval_params` returns: "shared" is :math:`x`, and
+        "averaged" also includes what has not been sent yet.
+      seed: Seed for the compressor's random numbers.
+      axis_name: Name of the worker axis.
+
     References:
       Karimireddy et al., "Error Feedback Fixes SignSGD", ICML 2019, Algorithm 2.
 
@@ -84,6 +95,19 @@ def def_sgd(
 
     `dj.ef_sgd` with gradients at :math:`x - \lambda e_i`. See `dj.error_feedback`, and
     `dj.ef_sgd` for training that ends within a `period`.
+
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      compressor: :math:`C`, which shortens what a worker sends; from `dj.compression`.
+      detach: :math:`\lambda`, in [0, 1]: how much of its own residual a worker includes
+        in the model at which it computes gradients.
+      period: Number of steps between two exchanges.
+      feedback: Share of the residual that is kept for later exchanges, in (0, 1].
+      evaluate: The model that `dj.eval_params` returns: "shared" is :math:`x`, and
+        "averaged" also includes what has not been sent yet.
+      seed: Seed for the compressor's random numbers.
+      axis_name: Name of the worker axis.
 
     References:
       Xu & Huang, "Detached Error Feedback", ICML 2022, Algorithm 1.
@@ -120,6 +144,17 @@ def def_a_sgd(
     of :math:`x` early in training, while most entries have not been sent yet, and may
     overshoot later.
 
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      compressor: :math:`C`, which shortens what a worker sends; from `dj.compression`.
+      detach: :math:`\lambda`, in [0, 1]: how much of its own residual a worker includes
+        in the model at which it computes gradients.
+      period: Number of steps between two exchanges.
+      feedback: Share of the residual that is kept for later exchanges, in (0, 1].
+      seed: Seed for the compressor's random numbers.
+      axis_name: Name of the worker axis.
+
     References:
       Xu & Huang, "Detached Error Feedback", ICML 2022.
 
@@ -151,6 +186,14 @@ def sparta(
     After each step, the workers average a random selection of their parameters. The
     default is the published `dj.compression.random_k(200)`; `random_block` is cheaper
     to compute. This is `dj.def_a_sgd` with `detach=1`.
+
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      compressor: Selects the parameters to average, such as
+        `dj.compression.random_block(200)`.
+      seed: Seed for the compressor's random numbers.
+      axis_name: Name of the worker axis.
 
     References:
       Beton et al., "Improving the Efficiency of Distributed Training Using Sparse
@@ -188,6 +231,15 @@ def demo(
     In the sum, each coefficient is divided by the number of its senders. See
     `dj.compression.cosine_top_k` for `k` and `tile`.
 
+    Args:
+      learning_rate: :math:`\gamma`, a number or a schedule.
+      k: Number of frequencies to send per tile.
+      tile: Longest side of the tiles into which a matrix is divided.
+      decay: :math:`\beta`, the share of the momentum that remains after a step, in (0,
+        1].
+      weight_decay: :math:`\omega`, the weight decay.
+      axis_name: Name of the worker axis.
+
     References:
       Peng, Quesnelle & Kingma, "DeMo", 2024, Algorithm 1.
 
@@ -218,6 +270,14 @@ def sgd_ia(
     :math:`z \leftarrow z - \gamma \frac1n \sum_i g_i`. The compression ratio that it
     stands for is `ratio`, :math:`r \ge 1`. See `dj.iterate_averaging`.
 
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      ratio: :math:`r`, the compression ratio to imitate, at least 1.
+      detach: In [0, 1]. Gradients are computed at :math:`x` for 0, at :math:`z` for 1,
+        and otherwise in between.
+      axis_name: Name of the worker axis.
+
     References:
       Xu & Huang, "Detached Error Feedback", ICML 2022, Section 4.
 
@@ -246,6 +306,15 @@ def cser(
 
     Each worker applies compression errors to its own model only, and the workers
     average them, compressed, every `period` steps. See `dj.error_reset`.
+
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      compressor: Compresses the updates of each step; from `dj.compression`.
+      reset_compressor: Compresses the errors. None takes `compressor`.
+      period: Number of steps between two averages of the errors.
+      seed: Seed for the compressor's random numbers.
+      axis_name: Name of the worker axis.
 
     References:
       Xie et al., "CSER: Communication-efficient SGD with Error Reset", NeurIPS 2020.
@@ -278,6 +347,13 @@ def ef21(
     as in the second example, it is EF21-SGDM, which tolerates small batches. See
     `dj.gradient_differences`.
 
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      compressor: :math:`C`, which shortens what a worker sends; from `dj.compression`.
+      seed: Seed for the compressor's random numbers.
+      axis_name: Name of the worker axis.
+
     References:
       Richtarik, Sokolov & Fatkhullin, "EF21", NeurIPS 2021; Fatkhullin, Tyurin &
       Richtarik, "Momentum Provably Improves Error Feedback!", NeurIPS 2023.
@@ -308,6 +384,20 @@ def choco_sgd(
 
     :math:`X \leftarrow X - \gamma G + \zeta (W - I) \hat X`, where :math:`\hat X`
     follows :math:`X` by compressed changes. See `dj.compressed_gossip`.
+
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      topology: The graph of workers, with its mixing matrix :math:`W`; from
+        `dj.topology`.
+      compressor: A codec of `dj.compression`, for the changes of a worker's model.
+      consensus_rate: :math:`\zeta`, in (0, 1]: how far a worker moves toward its
+        neighbors. Stronger compression needs a smaller one.
+      order: "adapt_then_combine" exchanges models after the local step.
+        "combine_then_adapt" exchanges them before it, which can overlap with the
+        gradient.
+      seed: Seed for the compressor's random numbers.
+      axis_name: Name of the worker axis.
 
     References:
       Koloskova, Stich & Jaggi, "Decentralized Stochastic Optimization and Gossip
@@ -344,6 +434,18 @@ def beer(
     `dj.dsgt` that gossips models and trackers as `dj.choco_sgd` does. With an average
     of gradients before it, as in the second example, it is MoTEF, which tolerates
     noisier gradients. See `dj.compressed_tracking`.
+
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      topology: The graph of workers, with its mixing matrix :math:`W`; from
+        `dj.topology`.
+      compressor: A codec of `dj.compression`, for the changes of a worker's model and
+        of its tracker.
+      consensus_rate: :math:`\zeta`, in (0, 1]: how far a worker moves toward its
+        neighbors. Stronger compression needs a smaller one.
+      seed: Seed for the compressor's random numbers.
+      axis_name: Name of the worker axis.
 
     References:
       Zhao et al., "BEER", NeurIPS 2022, Algorithm 1, whose public copies start with 0
@@ -388,6 +490,14 @@ def powersgd(
     Workers average two thin factors of each gradient matrix, with error feedback. With
     momentum :math:`m`, the authors' program steps by :math:`g + m`, and `optax.sgd` by
     :math:`m` alone. See `dj.error_feedback` and `dj.compression.low_rank`.
+
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      rank: Number of columns of each factor. A higher rank sends more, and is more
+        accurate.
+      feedback: Share of the residual that is kept for later exchanges, in (0, 1].
+      axis_name: Name of the worker axis.
 
     References:
       Vogels, Karimireddy & Jaggi, "PowerSGD", NeurIPS 2019, Algorithms 1 and 2.

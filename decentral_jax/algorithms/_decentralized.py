@@ -37,6 +37,13 @@ def all_reduce_sgd(
 
     :math:`x \leftarrow x - \gamma \frac1n \sum_i g_i`. See `dj.average_gradients`.
 
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      wire_dtype: A narrower dtype in which to send, such as "bfloat16". None sends
+        arrays as they are.
+      axis_name: Name of the worker axis.
+
     Example:
       >>> import decentral_jax as dj, optax
       >>> tx = dj.all_reduce_sgd(optax.adam(1e-3))
@@ -59,6 +66,18 @@ def d_psgd(
 
     :math:`X \leftarrow W X - \gamma G`. With "adapt_then_combine",
     :math:`X \leftarrow W (X - \gamma G)`. See `dj.gossip`.
+
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      topology: The graph of workers, with its mixing matrix :math:`W`; from
+        `dj.topology`.
+      order: "adapt_then_combine" exchanges models after the local step.
+        "combine_then_adapt" exchanges them before it, which can overlap with the
+        gradient.
+      wire_dtype: A narrower dtype in which to send, such as "bfloat16". None sends
+        arrays as they are.
+      axis_name: Name of the worker axis.
 
     References:
       Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms?",
@@ -91,6 +110,19 @@ def d2(
     "combine_then_adapt", it is EXTRA, and with a period above 1, local exact diffusion
     (LED). See `dj.exact_diffusion`, also for what the topology needs.
 
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      topology: The graph of workers, with its mixing matrix :math:`W`; from
+        `dj.topology`.
+      period: Number of steps between two exchanges.
+      order: "adapt_then_combine" exchanges models after the local step.
+        "combine_then_adapt" exchanges them before it, which can overlap with the
+        gradient.
+      wire_dtype: A narrower dtype in which to send, such as "bfloat16". None sends
+        arrays as they are.
+      axis_name: Name of the worker axis.
+
     References:
       Tang et al., "D2: Decentralized Training over Decentralized Data", ICML 2018,
       Algorithm 1.
@@ -119,6 +151,18 @@ def dsgt(
     :math:`X' = W X - \gamma Y`, where :math:`Y' = W Y + G' - G`, and :math:`Y_0 = G_0`.
     With "adapt_then_combine", :math:`X' = W (X - \gamma Y)` and
     :math:`Y' = W (Y + G' - G)`. See `dj.track_gradients`.
+
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      topology: The graph of workers, with its mixing matrix :math:`W`; from
+        `dj.topology`.
+      order: "adapt_then_combine" exchanges models after the local step.
+        "combine_then_adapt" exchanges them before it, which can overlap with the
+        gradient.
+      wire_dtype: A narrower dtype in which to send, such as "bfloat16". None sends
+        arrays as they are.
+      axis_name: Name of the worker axis.
 
     References:
       Pu & Nedic, "Distributed Stochastic Gradient Tracking Methods", Mathematical
@@ -160,6 +204,18 @@ def detag(
     :math:`\log(n) / (2 \sqrt{1 - \lambda})`. Start with a third of it: more rounds
     bring the workers closer together, but leave fewer steps.
 
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      topology: The graph of workers, with its mixing matrix :math:`W`; from
+        `dj.topology`.
+      rounds: :math:`R`, the number of gradients and of gossip rounds in a phase.
+      when: "every_step" gossips once per iteration, alongside the gradient. "phase_end"
+        does all rounds at the end of a phase, with the same result and less memory.
+      wire_dtype: A narrower dtype in which to send, such as "bfloat16". None sends
+        arrays as they are.
+      axis_name: Name of the worker axis.
+
     References:
       Lu & De Sa, "Optimal Complexity in Decentralized Training", ICML 2021, Algorithm
       2.
@@ -194,6 +250,14 @@ def defacto(
     the lower bound for decentralized training up to constants: use it as a baseline.
     Schedules count as in `dj.detag`. See `dj.exact_phases`.
 
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      topology: The graph of workers. Only its edges count, and not their weights.
+      rounds: Number of gradients that a phase averages. None takes as many as there are
+        factors.
+      axis_name: Name of the worker axis.
+
     References:
       Lu & De Sa, "Optimal Complexity in Decentralized Training", ICML 2021.
 
@@ -217,6 +281,13 @@ def sgp(
 
     :math:`X \leftarrow P (X - \gamma G)`, with gradients at :math:`X / w`, where
     :math:`w \leftarrow P w`. See `dj.push_sum`.
+
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      topology: The graph of workers, which may be directed, with a column-stochastic
+        matrix :math:`P`.
+      axis_name: Name of the worker axis.
 
     References:
       Assran et al., "Stochastic Gradient Push for Distributed Deep Learning", ICML
@@ -246,6 +317,18 @@ def qg_dsgdm(
     :math:`M' = \beta M + (1 - \beta) (X - X') / \gamma`. The learning rate acts about
     :math:`1 / (1 - \beta)` times as strongly as in plain SGD. See
     `dj.quasi_global_momentum`.
+
+    Args:
+      learning_rate: :math:`\gamma`, a number or a schedule.
+      topology: The graph of workers, with its mixing matrix :math:`W`; from
+        `dj.topology`.
+      momentum: :math:`\beta`, in [0, 1).
+      factor: The weight of the latest change in :math:`M`, in [0, 1]. None takes
+        :math:`1 - \beta`, as above.
+      nesterov: Whether the local step uses Nesterov momentum.
+      wire_dtype: A narrower dtype in which to send, such as "bfloat16". None sends
+        arrays as they are.
+      axis_name: Name of the worker axis.
 
     References:
       Lin et al., "Quasi-Global Momentum", ICML 2021, Algorithm 1.

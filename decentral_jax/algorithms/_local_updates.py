@@ -51,6 +51,18 @@ def local_sgd(
     :math:`x_i \leftarrow \frac1n \sum_j x_j` every `period` steps. The state of the
     optimizer, such as momentum, stays local. See `dj.average_parameters`.
 
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      period: Number of steps between two exchanges.
+      topology: If given, workers average only with their neighbors on this graph, and
+        not with all.
+      fragments: Number of parts of the model, which are exchanged in different steps of
+        a period. More parts lower the peak of the traffic.
+      wire_dtype: A narrower dtype in which to send, such as "bfloat16". None sends
+        arrays as they are.
+      axis_name: Name of the worker axis.
+
     References:
       Stich, "Local SGD Converges Fast and Communicates Little", ICLR 2019, Algorithm 1;
       with a topology, Koloskova et al., "A Unified Theory of Decentralized SGD with
@@ -85,6 +97,14 @@ def scaffold(
     step. Scaffnew (ProxSkip) with a fixed period is the same algorithm. See
     `dj.exact_diffusion`, and `dj.d2` for exchanges with neighbors only.
 
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      period: Number of steps between two exchanges.
+      wire_dtype: A narrower dtype in which to send, such as "bfloat16". None sends
+        arrays as they are.
+      axis_name: Name of the worker axis.
+
     References:
       Karimireddy et al., "SCAFFOLD: Stochastic Controlled Averaging for Federated
       Learning", ICML 2020, Algorithm 1, option II, with a global step size of 1.
@@ -112,6 +132,16 @@ def k_gt(
     Local steps are corrected by the neighbors' progress, and models mixed every
     `period` steps. `dj.d2` with the same period corrects the drift, too, and sends half
     as much. See `dj.local_tracking`.
+
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      topology: The graph of workers, with its mixing matrix :math:`W`; from
+        `dj.topology`.
+      period: Number of steps between two exchanges.
+      wire_dtype: A narrower dtype in which to send, such as "bfloat16". None sends
+        arrays as they are.
+      axis_name: Name of the worker axis.
 
     References:
       Liu, Lin, Koloskova & Stich, "Decentralized Gradient Tracking with Local Steps",
@@ -149,6 +179,20 @@ def slowmo(
 
     The schedule inside an optax optimizer is not visible from outside: pass it as
     `learning_rate`, too. See `dj.average_parameters`.
+
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      period: Number of steps between two exchanges.
+      slow_momentum: :math:`\beta`, the momentum of the outer step, in [0, 1).
+      slow_rate: :math:`\alpha`, the learning rate of the outer step, or a schedule.
+      learning_rate: The schedule inside `optimizer`, if that is an optax optimizer with
+        one.
+      fragments: Number of parts of the model, which are exchanged in different steps of
+        a period. More parts lower the peak of the traffic.
+      wire_dtype: A narrower dtype in which to send, such as "bfloat16". None sends
+        arrays as they are.
+      axis_name: Name of the worker axis.
 
     References:
       Wang et al., "SlowMo: Improving Communication-Efficient Distributed SGD with Slow
@@ -210,6 +254,27 @@ def diloco(
     `fragments`, `delay`, and `exchange`; NoLoCo exchanges with one neighbor, by
     `topology`; MuLoCo takes Muon's steps. See `dj.average_parameters`.
 
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      period: Number of steps between two exchanges.
+      outer: The optax optimizer that moves the common model :math:`z`. It takes the
+        workers' mean change for a gradient, and its schedules count exchanges.
+      topology: If given, workers average only with their neighbors on this graph, and
+        not with all.
+      fragments: Number of parts of the model, which are exchanged in different steps of
+        a period. More parts lower the peak of the traffic.
+      delay: Number of steps in which a part travels while the workers train on; below
+        `period // fragments`.
+      blend: The share of its own parameters that a worker keeps when a result arrives,
+        in [0, 1].
+      exchange: A transformation that averages the changes in place of an all-reduce,
+        such as `dj.error_feedback` with a compressor. It excludes `topology` and
+        `wire_dtype`.
+      wire_dtype: A narrower dtype in which to send, such as "bfloat16". None sends
+        arrays as they are.
+      axis_name: Name of the worker axis.
+
     References:
       Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language
       Models", 2023, Algorithm 1; Thérien et al., "MuLoCo: Muon is a practical inner
@@ -263,6 +328,20 @@ def mll_sgd(
     schedules inside an optax optimizer count a worker's own steps. See `dj.multi_level`
     and `dj.operating_rates`.
 
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      hub_topology: The graph on which hubs mix their averages.
+      tau: :math:`\tau`, the number of ticks between two averages within a hub.
+      q: Number of averages within a hub per exchange between hubs.
+      rates: The probabilities :math:`p_i`, in (0, 1]: one for all workers, or one per
+        worker with a row per hub.
+      shares: Each worker's share of all data, with one row per hub. None means equal
+        shares.
+      seed: Seed for the choice of the workers that step.
+      hub_axis: Name of the axis of hubs.
+      worker_axis: Name of the axis of the workers within a hub.
+
     References:
       Castiglia, Das & Patterson, "Multi-Level Local SGD", ICLR 2021, Algorithm 1.
 
@@ -311,6 +390,17 @@ def hl_sgd(
     :math:`q \tau` steps. This is `dj.mll_sgd` on a complete graph of hubs, with rates
     of 1. See `dj.multi_level`.
 
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      num_hubs: Number of hubs, which is the size of `hub_axis`.
+      tau: :math:`\tau`, the number of steps between two averages within a hub.
+      q: Number of averages within a hub per exchange between hubs.
+      shares: Each worker's share of all data, with one row per hub. None means equal
+        shares.
+      hub_axis: Name of the axis of hubs.
+      worker_axis: Name of the axis of the workers within a hub.
+
     References:
       Lin, Stich, Patel & Jaggi, "Don't Use Large Mini-Batches, Use Local SGD", ICLR
       2020, Section 4 (hierarchical local SGD).
@@ -344,6 +434,14 @@ def mtgc(
     `dj.hl_sgd` with corrections of workers and hubs, :math:`z_i + y_d`, added to each
     local step. As with `dj.scaffold`, a large change of the learning rate disturbs
     them. See `dj.multi_level_correction`.
+
+    Args:
+      optimizer: The optax optimizer that each worker runs, or a learning rate or
+        schedule for plain SGD.
+      tau: :math:`\tau`, the number of steps between two averages within a hub.
+      q: Number of averages within a hub per exchange between hubs.
+      hub_axis: Name of the axis of hubs.
+      worker_axis: Name of the axis of the workers within a hub.
 
     References:
       Fang, Han, Chen, Wang & Brinton, "Hierarchical Federated Learning with

@@ -67,6 +67,15 @@ def test_included_files_have_links(page):
         assert link in before, found[0]
 
 
+@pytest.mark.quick
+@pytest.mark.parametrize("name", dj.algorithms.__all__)
+def test_an_algorithm_explains_each_argument(name):
+    algorithm = getattr(dj, name)
+    section = inspect.getdoc(algorithm).partition("\nArgs:\n")[2].partition("\n\n")[0]
+    explained = re.findall(r"^  (\w+): ", section, re.M)
+    assert explained == list(inspect.signature(algorithm).parameters)
+
+
 def functions():
     for module in MODULES:
         for name in module.__all__:
