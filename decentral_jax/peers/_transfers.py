@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from decentral_jax.peers import _buffers
 from decentral_jax.peers._wire import (
     DATA_FRAMES,
     FRAME,
@@ -28,7 +29,6 @@ WINDOW = 8 * PIECE
 MAX_CHANGES = 1000  # in one answer
 # Larger answers begin with a piece without data, which arrives soon on any link.
 SMALL_BYTES = FRAME // 16
-ALIGNMENT = 64  # bytes; JAX uses aligned arrays on a CPU without a copy
 
 Arrays = Sequence[Any]  # whatever `np.asarray` takes
 
@@ -221,6 +221,9 @@ class Download:
     def problem_with(self, piece: Piece, layout: Layout) -> str | None:
         """Returns why no correct peer would send this piece, or None."""
         answer = piece.answer
+        end = piece.offset + len(piece.data)
+        if answer == self.answer and end <= self._cursor.size:
+            return None  # The usual case, which must be quick.
         asked = self.request.kind
         kinds = [asked]
         if asked is Kind.HANDOVER:
@@ -238,7 +241,7 @@ class Download:
         if answer.kind is Kind.HANDOVER and answer.form is not Form.WHOLE:
             return "it sent only a part of its state"
         size = sum(map(_total_bytes, self._group_types(answer, layout)))
-        if piece.offset + len(piece.data) > size:
+        if end > size:
             return f"it sent more than {size} bytes"
         return None
 
@@ -279,8 +282,4 @@ class Download:
 
 
 def _empty(like: ArrayType) -> np.ndarray:
-    """Returns an array with aligned memory."""
-    size = _total_bytes([like])
-    memory = np.empty(size + ALIGNMENT, np.uint8)
-    start = -memory.ctypes.data % ALIGNMENT
-    return memory[start : start + size].view(like.dtype).reshape(like.shape)
+    return _buffers.empty(_total_bytes([like])).view(like.dtype).reshape(like.shape)

@@ -5,9 +5,10 @@ import json
 import typing
 from pathlib import Path
 
+import numpy as np
 import pytest
 
-from decentral_jax.peers import _wire
+from decentral_jax.peers import _buffers, _wire
 from decentral_jax.peers._wire import Envelope, Form, Kind, Member, Phase
 
 MEMBER = Member(3, "10.0.0.1:7000", 4, 1)
@@ -89,3 +90,14 @@ def test_the_logic_has_no_sockets_threads_clocks_or_jax(name):
             imported.add(node.module)
     forbidden = {"socket", "zmq", "threading", "time", "asyncio", "jax", "optax"}
     assert not forbidden & {module.partition(".")[0] for module in imported}
+
+
+def test_memory_is_used_again_only_when_no_view_of_it_is_left():
+    size = 2**16 + 8
+    view = _buffers.empty(size).view(np.float32).reshape(2, -1)[1]
+    place = view.ctypes.data - size // 2
+    assert place % 64 == 0
+    assert _buffers.empty(size).ctypes.data != place
+    del view
+    arrays = [_buffers.empty(size) for _ in range(2)]
+    assert place in [x.ctypes.data for x in arrays]
