@@ -26,6 +26,10 @@ os.environ["JAX_NUMPY_DTYPE_PROMOTION"] = "strict"
 # Compiled programs need not know which lines they come from.
 os.environ["JAX_TRACEBACK_IN_LOCATIONS_LIMIT"] = "0"
 os.environ.setdefault("MPLBACKEND", "Agg")
+# A test that passes a gs:// URL by mistake must not reach a cloud, or look for keys.
+os.environ["STORAGE_EMULATOR_HOST"] = "http://127.0.0.1:9"
+os.environ["NO_GCE_CHECK"] = "true"
+os.environ["GCSFS_EXPERIMENTAL_ZB_HNS_SUPPORT"] = "false"
 
 import jax
 import pytest

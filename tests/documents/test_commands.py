@@ -183,7 +183,7 @@ COVERED = {
         "tests/peers/test_key.py::test_the_command_prints_new_keys"
     ],
     r"python -m decentral_jax\.peers .*": [
-        "tests/peers/test_peers.py::test_running_peers_can_be_watched"
+        "tests/peers/test_sockets.py::test_running_peers_can_be_watched"
     ],
     r"python -m decentral_jax\.sites \S+( --follow| --(export|plot) \S+)?": [
         "tests/sites/test_site.py::test_adapters_of_an_nnx_model_and_the_command"

@@ -328,9 +328,9 @@ BAD = {
         "checkpoints must be a folder: .*must be a directory",
     ),
     "a URL": (
-        {"checkpoints": "gs://bucket"},
+        {"checkpoints": "s3://bucket"},
         ValueError,
-        "checkpoints must be a folder: .*got the URL",
+        "checkpoints must be a folder: .*mount any other store",
     ),
 }
 

@@ -279,4 +279,6 @@ def test_a_node_repeats_requests_forgets_silent_peers_and_reports():
     assert report[2:] == ([("loss", 0.5)], [(Member(77, ""), True, None)])
     net.live(2.5)
     assert sum(isinstance(x, _wire.Request) for x in sent) == 3
-    assert net.live(10).present() == {0: []}
+    send(Members([Sighting(Member(5, "", relay=77), 0.0)], False))
+    assert net.present() == {0: [5, 77]}
+    assert net.live(12).present() == {0: [77]}
