@@ -8,6 +8,8 @@ import pytest
 
 from decentral_jax.peers._protocol import TRANSITIONS, Protocol
 from decentral_jax.peers._schedule import Graph
+from decentral_jax.peers._wire import Kind
+from tests.peers.test_decisions import Rig
 from tests.peers.world import add_failures, random_world, use_small_pieces
 
 
@@ -102,4 +104,9 @@ def test_the_table_of_transitions_has_no_needless_entry(monkeypatch):
         world.finishes = True
         world.at(world.rng.uniform(5, 20), setattr, world, "steps", 0)
         world.play()
+    # A program rarely ends while it waits for the statuses of its neighbors.
+    rig = Rig().alone()
+    rig.link(1, True)
+    rig.decide()
+    rig.protocol.fetch(Kind.PARTIAL, 0, None, [], 0.0)
     assert {(a, b) for a, bs in TRANSITIONS.items() for b in bs} - seen == set()

@@ -281,6 +281,9 @@ class World(Network):
     def resume(self, peer, program):
         self._do(peer, functools.partial(super().resume, peer, program))
 
+    def _decide_again(self, peer):
+        self._do(peer, functools.partial(super()._decide_again, peer))
+
     def wake_at(self, peer, time):
         if self._wakes_at.get(peer) != time:
             self._wakes_at[peer] = time
