@@ -14,7 +14,14 @@ from decentral_jax._core.memory import release_free_memory
 from decentral_jax._core.numbers import wide, wide_zeros
 from decentral_jax._exchange.packing import BUCKET_BYTES, joined
 from decentral_jax.peers._rule import Rule, is_finite
-from decentral_jax.peers._transfers import Arrays, ArrayType, Held, Layout, Snapshot
+from decentral_jax.peers._transfers import (
+    Arrays,
+    ArrayType,
+    Held,
+    Layout,
+    Snapshot,
+    bytes_of,
+)
 
 Packed = list[jax.Array]
 # From this size on, the memory of a model matters more than the time to get it anew.
@@ -25,7 +32,7 @@ def digest_of(arrays: Arrays) -> str:
     """Returns a hash of the bytes of some arrays."""
     digest = hashlib.sha256()
     for x in arrays:
-        digest.update(np.asarray(x).reshape(-1).view(np.uint8).data)
+        digest.update(bytes_of(x))
     return digest.hexdigest()[:32]
 
 

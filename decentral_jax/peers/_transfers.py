@@ -40,6 +40,11 @@ class ArrayType(NamedTuple):
     dtype: np.dtype
 
 
+def bytes_of(array: Any) -> memoryview:
+    """Returns the bytes of an array, without a copy if it is on the host."""
+    return np.asarray(array).reshape(-1).view(np.uint8).data
+
+
 def _total_bytes(types: Sequence[ArrayType]) -> int:
     return sum(math.prod(shape) * dtype.itemsize for shape, dtype in types)
 
@@ -71,7 +76,7 @@ class Snapshot(NamedTuple):
     weight: float = 1.0  # how much it counts in an average
     # A hash of the arrays, if neighbors may have the same ones. It spares the transfer.
     digest: str = ""
-    # `Protocol` sets the other fields.
+    # `Protocol` sets the next two fields, and in a step also the partner.
     name: str = ""  # the digest, or a name that no other snapshot has
     process: int = 0
     partner: int | None = None  # the only peer that may use it; None for all
@@ -117,8 +122,7 @@ class _Cursor:
     """Walks through the bytes of some arrays."""
 
     def __init__(self, arrays: Arrays):
-        flat = (np.asarray(x).reshape(-1).view(np.uint8) for x in arrays)
-        self._rest = deque(x.data for x in flat)
+        self._rest = deque(map(bytes_of, arrays))
         self.size = sum(map(len, self._rest))
         self.offset = 0
 

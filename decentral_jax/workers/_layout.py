@@ -146,7 +146,7 @@ class Layout:
 
     @functools.cached_property
     def _of_examples_for_xla(self) -> Sharding:
-        """The same for every batch, since XLA splits it along inner Auto axes."""
+        """The sharding of all batches. XLA splits each one along inner Auto axes."""
         if self.in_one_map:
             return self.replicated
         return self.split(tuple(filter(None, self.spec)))
