@@ -54,8 +54,8 @@ class AccumulationState(NamedTuple):
     total: optax.Updates
     # State of the wrapped optimizer.
     inner: optax.OptState
-    # shape=(), dtype=float32: the sum of the weights of the gradients in `total`, in an
-    # internal encoding
+    # shape=(), dtype=float32: an internal number from which `dj.accumulate` recovers
+    # the sum of the weights of the gradients in `total`
     excess: jax.typing.ArrayLike = 0.0
 
 
@@ -99,9 +99,8 @@ def accumulate(
 
     Every :math:`K`-th micro-step runs the optimizer. The other micro-steps leave the
     parameters and the optimizer's state unchanged, and send nothing. Gradients are
-    summed in at least float32. Apart from the weights described below, keyword
-    arguments of `update` are not summed. For example, the optimizer gets only the
-    `value` or `active` of the micro-step in which it runs.
+    summed in at least float32. A keyword argument of `update`, such as `active`,
+    reaches the optimizer only in the micro-step in which the optimizer runs.
 
     The weights :math:`w` are 1 by default. Suppose that your loss is a mean over the
     tokens of a batch, and that batches differ in their number of tokens. Then pass this
@@ -109,11 +108,12 @@ def accumulate(
 
     - With `weight=num_tokens`, the optimizer gets the gradient of the mean loss over
       all tokens in this worker's :math:`K` batches.
-    - With `worker_weight=num_tokens`, the optimizer gets the same gradient. It also
-      gets the total number of tokens in the :math:`K` batches as `worker_weight`. If
-      the optimizer contains `dj.average_gradients`, that transformation then computes
-      the gradient of the mean loss over the tokens of all workers. Some algorithms,
-      such as `dj.d_psgd`, reject `worker_weight`.
+    - With `worker_weight=num_tokens`, the optimizer gets the same gradient. In
+      addition, `dj.accumulate` sums the :math:`K` token counts, and passes this sum to
+      the optimizer as the keyword argument `worker_weight`. If the optimizer contains
+      `dj.average_gradients`, that transformation then computes the gradient of the mean
+      loss over the tokens of all workers. Some algorithms, such as `dj.d_psgd`, reject
+      `worker_weight`.
 
     At the end of a run or an epoch, the current sum may hold fewer than `steps`
     gradients. To use these gradients, pass `flush=True` to the last call of `update`,

@@ -36,15 +36,15 @@ def adaptive_momentum(
     num_exchanges: int | None = None,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Gradually enlarges the workers' mean change if their changes disagree.
+    r"""Averages the workers' changes, and gradually enlarges the mean if they differ.
 
-    A worker's change is how far its local steps have moved its model. Roughly speaking,
-    Adam and Muon divide a gradient by its magnitude, and noise increases that
-    magnitude. If a worker's gradient is mostly noise, this division shrinks the useful
-    part of each step. The mean gradient of all workers has less noise, and would give
-    more progress per step. Averaging the changes after the local steps reduces the
-    noise, but the useful part stays too small. This transformation enlarges the mean
-    change to compensate.
+    A worker's change is how far its local steps have moved its model. Suppose that Adam
+    or Muon takes these steps. Roughly speaking, these optimizers divide a gradient by
+    its magnitude, and noise increases that magnitude. If a worker's gradient is mostly
+    noise, this division shrinks the useful part of each step. Steps on the mean
+    gradient of all workers would make more progress, because that gradient has less
+    noise. Averaging the changes after the local steps reduces the noise, but the useful
+    part stays too small. This transformation enlarges the mean change to compensate.
 
     Let :math:`\bar d` be the mean change, as `exchange` computes it. The agreement
     :math:`\rho` says how similar the changes are. Without compression, it is about
@@ -58,9 +58,9 @@ def adaptive_momentum(
        \qquad \text{result: } \bar d + \phi \, m.
 
     - :math:`\bar d_\perp` is the part of :math:`\bar d` that is orthogonal to the
-      parameters, computed for each leaf separately. Only this part is enlarged. The
-      change that AdamW's weight decay causes is nearly parallel to the parameters, and
-      therefore stays almost as it is. If you use this transformation in
+      parameters, computed for each leaf separately. Only this part is enlarged. Weight
+      decay, as in AdamW, moves the model almost parallel to the parameters, so its
+      effect is hardly enlarged. If you use this transformation in
       `dj.average_parameters`, "the parameters" means the model that all workers shared
       after the previous exchange.
     - :math:`\phi = \min(1, (1 - \beta) r / 2)` fades the momentum out at the end of the
@@ -68,12 +68,12 @@ def adaptive_momentum(
       run continues beyond `num_exchanges`, :math:`\phi` stays 0.
 
     Suppose that :math:`\phi = 1`, and that :math:`\rho` and :math:`\bar d_\perp` stay
-    the same for many exchanges. The orthogonal part of the result then grows toward
-    :math:`\bar d_\perp / \rho`. The slow growth is intended. In some directions, the
-    local steps may already have reached the minimum of the loss. Multiplying the change
-    by :math:`1 / \rho` right away would move the model past that minimum. If
-    :math:`\rho` is always 1, the momentum stays 0, and the result is just
-    :math:`\bar d`.
+    the same for many exchanges. The momentum then builds up, and the orthogonal part of
+    the returned update grows toward :math:`\bar d_\perp / \rho`. The slow growth is
+    intended. Along some directions in parameter space, the local steps may already have
+    reached the lowest loss. Multiplying the change by :math:`1 / \rho` right away would
+    move the model past that point. If :math:`\rho` is always 1, the momentum stays 0,
+    and the result is just :math:`\bar d`.
 
     Pass this transformation as the `exchange` of `dj.average_parameters`, without an
     `outer` optimizer. The momentum adds one copy of the parameters to the state, in at

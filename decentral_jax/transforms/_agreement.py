@@ -54,21 +54,23 @@ def measure_agreement(
        \text{agreement} = \frac{\|\bar d\|^2}{\frac1n \sum_i \|d_i\|^2}, \qquad
        \text{residual} = \sqrt{\frac{\sum_i \|e_i\|^2}{\sum_i \|d_i\|^2}}.
 
-    Here :math:`e_i` is what worker :math:`i` has not sent yet: the residual of a
-    `dj.error_feedback` in the exchange, or the error of a `dj.error_reset`. If
-    `exchange` contains neither, the residual is reported as 0. Both numbers are 0 if
-    all :math:`d_i` are 0. If `dj.average_parameters` calls this wrapper and gets
-    `worker_weight`, the means and sums over the workers use these weights.
+    Here :math:`e_i` is what worker :math:`i` has not sent yet because of compression.
+    The wrapper finds :math:`e_i` if `exchange` contains `dj.error_feedback` or
+    `dj.error_reset`. Otherwise, it reports a residual of 0. Both numbers are 0 if all
+    :math:`d_i` are 0. You can pass this wrapper as the `exchange` of
+    `dj.average_parameters`, which can give each worker a weight (`worker_weight`). The
+    means and sums in both formulas then use these weights.
 
     The agreement is meaningful only if all workers get the same :math:`\bar d`. Some
-    exchanges can return a different :math:`\bar d` on each worker. Examples are
-    `dj.error_reset`, and `dj.error_feedback` with `detach` above 0 or `period` above 1.
+    exchanges can return a different :math:`\bar d` on each worker. `dj.error_reset` is
+    one example. `dj.error_feedback` is another, if its argument `detach` is above 0 or
+    its `period` is above 1.
 
     The measurement adds an all-reduce of two numbers to each call of `update`.
 
     If each worker has several devices, you can use this wrapper inside `dj.sharded`.
-    The argument `specs` of `dj.sharded` must then split all arrays over the same mesh
-    axes.
+    If the argument `specs` of `dj.sharded` splits one array over a mesh axis, it must
+    then split every array over that axis.
 
     Args:
       exchange: Transformation that averages over the workers, such as
@@ -160,18 +162,21 @@ def diagnostics(opt_state: optax.OptState) -> dict[str, jax.Array]:
     With `dj.send_less`, both numbers describe the workers' changes. A worker's change
     is the sum of its local steps between two exchanges.
 
-    - "agreement" says how similar the changes are. It is about :math:`1/n` if the
-      changes of :math:`n` workers are independent noise, and 1 if they are equal. These
-      two values assume no compression. Unequal values of `worker_weight` raise the
-      first one. A value near 1 means that the workers mostly repeat each other's work.
-      The agreement can exceed 1 if an exchange mostly delivers what error feedback has
-      held back in earlier exchanges.
-    - "residual" is the norm of what compression has held back, divided by the typical
-      norm of a worker's change.
+    - "agreement" says how similar the changes are. Without compression, it is 1 if the
+      changes are equal, and about :math:`1/n` if the changes of :math:`n` workers are
+      independent noise. If the workers have unequal weights in the mean
+      (`worker_weight`), independent noise gives more than :math:`1/n`. A value near 1
+      means that the workers mostly repeat each other's work. With error feedback, an
+      exchange also delivers what compression has held back earlier. The delivered mean
+      can then be larger than the current changes, so the agreement can exceed 1.
+    - "residual" is the norm of what compression has held back on a worker, divided by
+      the norm of a worker's change. Both norms are averaged over the workers, as root
+      mean squares.
 
-    Both numbers are 0 before the first exchange. `dj.measure_agreement` defines them,
-    and :doc:`How to choose </choosing>` gives their healthy ranges for `dj.send_less`.
-    `dj.diagnostics` sends nothing, so you can call it inside or outside a step.
+    Both numbers are 0 before the first exchange. For their formulas, see
+    `dj.measure_agreement`. For their healthy ranges with `dj.send_less`, see the page
+    :doc:`How to choose </choosing>`. `dj.diagnostics` sends nothing, so you can call it
+    inside or outside a step.
 
     Args:
       opt_state: State of `dj.send_less`, or another optimizer state that contains

@@ -56,19 +56,20 @@ def amsgrad(
 
     Here :math:`\beta_1`, :math:`\beta_2`, and :math:`\epsilon` are `b1`, `b2`, and
     `eps`, and :math:`P` is the `projection` described below. Unlike `optax.amsgrad`,
-    this optimizer applies the bias correction last: after taking the maximum, and after
-    adding :math:`\epsilon`. With `weight_decay`, each step first adds
-    `weight_decay * params` to the gradient. The optimizer sends nothing, and also works
-    without workers. It stores :math:`m`, :math:`v`, and :math:`\hat v`, each shaped
-    like the parameters.
+    this optimizer applies the bias correction last: after updating the running maximum
+    :math:`\hat v`, and after adding :math:`\epsilon`. With `weight_decay`, each step
+    first adds `weight_decay * params` to the gradient. The optimizer sends nothing, and
+    also works without workers. It stores :math:`m`, :math:`v`, and :math:`\hat v`, each
+    shaped like the parameters.
 
     The optional `projection` :math:`P` maps parameters to the nearest allowed values.
     An example is
     `functools.partial(optax.projections.projection_box, lower=-1, upper=1)`. Use only
     projections that limit each entry separately. With a projection onto a ball or a
     simplex, training can converge to a point other than the optimum. The reason is that
-    AMSGrad needs the nearest allowed point in a norm weighted by :math:`\sqrt{\hat v}`,
-    whereas these projections use the Euclidean norm.
+    these projections measure Euclidean distances, whereas AMSGrad needs distances that
+    weight each entry by :math:`\sqrt{\hat v}`. If each entry is limited separately,
+    both distances give the same nearest point.
 
     Raises:
       ValueError: If a numeric argument is out of range.

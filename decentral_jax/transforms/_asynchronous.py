@@ -55,8 +55,9 @@ class AsynchronousState(NamedTuple):
     # leading axis with one row per stored model. If there are D rows, x_j is in row
     # `j % D`. If no earlier models are needed, this field is `()`.
     recent: optax.Params
-    # shape=(), dtype=int32: index j of the model x_j that this worker receives next, or
-    # -1 if the worker is not waiting for a model
+    # shape=(), dtype=int32: normally -1. With artificial delays, a worker may need a
+    # model x_j that the master has not computed yet. The field then holds j until the
+    # worker receives that model.
     waits_for: jax.Array
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
@@ -92,10 +93,10 @@ def asynchronous(
     A worker's parameters are the iterate that it has last received from the master.
     Usually, the worker that has just delivered a gradient receives the newest iterate
     :math:`x_{k+1}`, and the other workers keep their parameters. Some traces, such as
-    `dj.traces.uniform_delay`, have artificial delays: they prescribe a staleness that
-    would not arise if each worker received the newest iterate right after delivering.
-    With such a trace, a worker receives whichever iterate gives its next gradient the
-    prescribed staleness. To get the master's model, call `dj.eval_params`.
+    those from `dj.traces.uniform_delay`, have artificial delays, which do not follow
+    this rule. For example, a trace may prescribe a staleness of 3 for tick 10. The
+    worker of that tick then receives :math:`x_7` beforehand, even if newer iterates
+    exist. To get the master's model, call `dj.eval_params`.
 
     `optimizer` is the master's optimizer, and receives the master's iterate as
     `params`. It also receives :math:`\tau_k` as the keyword argument `staleness`, which
@@ -251,16 +252,17 @@ class _Plan:
 def scale_by_staleness(
     power: float | jax.Array = 1.0,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Scales updates down by the staleness of their gradient.
+    r"""Divides each update by a number that grows with the gradient's staleness.
 
     The staleness :math:`\tau` is the number of steps by which the gradient is out of
     date. With :math:`p` for `power`, the update :math:`u` becomes
 
     .. math:: u \leftarrow u / \max(1, \tau)^p
 
-    `power` must be positive. Chain this transformation into the optimizer of
-    `dj.asynchronous` or `dj.engine.run`, which pass the staleness to it. Place it after
-    any momentum, so that it scales only the step and not the stored momentum.
+    `power` must be positive. Use this transformation as part of the optimizer that you
+    pass to `dj.asynchronous` or `dj.engine.run`. Both functions supply the staleness.
+    In the chain, place this transformation after any momentum, so that it scales only
+    the step and not the stored momentum.
 
     References:
       Zhang et al., "Staleness-aware Async-SGD for Distributed Deep Learning", IJCAI

@@ -108,9 +108,9 @@ class PeriodicAveragingState(NamedTuple):
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
     # Model z that resulted from the last exchange. Shaped like the parameters, in at
-    # least float32. Without a topology, z is equal on all workers. Only some arguments
-    # of `dj.average_parameters` make the workers store z. Without those arguments, this
-    # field is `()`.
+    # least float32. Without a topology, z is equal on all workers. The paragraph
+    # "Memory" of `dj.average_parameters` says when the workers store z. If they do not,
+    # this field is `()`.
     start: optax.Params
     # States of the outer optimizer, one for each fragment of the model. Without a
     # topology, they are equal on all workers.
@@ -123,9 +123,9 @@ class PeriodicAveragingState(NamedTuple):
 class ExchangeState(PeriodicAveragingState):
     """State of `average_parameters` if an `exchange` is given.
 
-    It has the fields of `PeriodicAveragingState`. The field `outer` has one entry per
-    fragment, and each entry also holds a state of `exchange`, which can differ between
-    workers.
+    It has the fields of `PeriodicAveragingState`. For each fragment (part) of the
+    model, the field `outer` holds the state of `exchange` and the state of the outer
+    optimizer. The state of `exchange` can differ between workers.
     """
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
@@ -177,22 +177,24 @@ def average_parameters(
     Place this transformation last in a chain.
 
     **Memory.** Each worker stores :math:`z`, in at least float32, if you set `outer`,
-    `delay`, `blend`, or `exchange`. Without a `topology`, setting `wire_dtype` also
-    makes the workers store :math:`z`. Unless you pass a `topology`, start all workers
-    from the same parameters, so that they store the same :math:`z`.
+    `delay`, `blend`, or `exchange`. The same holds if you set `wire_dtype` without a
+    `topology`. Unless you pass a `topology`, start all workers from the same
+    parameters, so that they store the same :math:`z`.
 
     **Bytes.** With the default arguments and one device per worker, each of the `n`
     workers sends `2 (n - 1) / n` times the bytes of the parameters per period. With a
-    `topology`, each exchange is instead one gossip round, as in `dj.mix`. If :math:`z`
-    is stored, this round sends half-precision parameters as float32, unless you pass
-    `wire_dtype`.
+    `topology`, each exchange is instead one gossip round, as in `dj.mix`. Workers that
+    store :math:`z` compute their messages from it, in at least float32. By default,
+    such workers therefore gossip half-precision parameters as float32. To send fewer
+    bits, pass `wire_dtype`.
 
     **Missing workers.** `update` accepts the keyword argument `active`, a boolean that
-    says whether this worker takes part. Its value matters only in the steps in which
-    the workers send their models. Without a `topology`, :math:`\bar x` is the mean over
-    the active workers, and all workers adopt the result. If no worker is active, the
-    mean includes all workers. With a `topology`, `active` works as in `dj.mix`. With an
-    `exchange`, passing `active` raises `ValueError`.
+    says whether this worker takes part. Whether `active` is True or False matters only
+    in the steps in which the workers send their models. Without a `topology`,
+    :math:`\bar x` is the mean over the active workers, and all workers adopt the
+    result. If no worker is active, the mean includes all workers. With a `topology`,
+    `active` works as in `dj.mix`. With an `exchange`, passing `active` raises
+    `ValueError`.
 
     **Weights.** Without a `topology`, `update` also accepts `worker_weight`, this
     worker's weight in the mean, such as the size of its data set. The weight matters
@@ -206,11 +208,12 @@ def average_parameters(
     is 0 instead of 1. What happens next depends on the arguments:
 
     - With `blend`, the worker keeps a part of its huge parameters.
-    - If :math:`z` is stored and `blend` is 0, the next step can remove the rounding
-      error. That step does so only if you pass `active` again, either True or False.
-    - If :math:`z` is not stored, the rounding error remains, so leave the worker out of
-      the next exchange, too. Alternatively, pass `outer=optax.sgd(1.0)`, so that
-      :math:`z` is stored.
+    - Without `blend`, a worker that stores :math:`z` (see "Memory" above) can remove
+      the rounding error in the next call of `update`. This repair runs only if that
+      call gets the argument `active`, so pass it in every step.
+    - If :math:`z` is not stored, the rounding error remains until the worker adopts the
+      next average. Leave the worker out of that average, too. Alternatively, pass
+      `outer=optax.sgd(1.0)`, so that :math:`z` is stored.
 
     No update can repair parameters that are inf or NaN.
 
@@ -224,16 +227,17 @@ def average_parameters(
         stochastic. With None, an all-reduce averages over all workers.
       fragments: :math:`P`, the number of parts of the model that are exchanged in turn.
         Part :math:`p = 1, \dots, P` consists of the rows
-        :math:`p, p + P, p + 2P, \dots` along the first axis of each leaf. Workers adopt
-        the average of part :math:`p` in step :math:`\lfloor p H / P \rfloor` of each
-        period. Rows and steps count from 1. For example, with :math:`H = 12` and
-        :math:`P = 3`, the three parts are adopted in steps 4, 8, and 12.
+        :math:`p, p + P, p + 2P, \dots` along the first axis of each leaf. The turns are
+        spread over the period. For example, with `period=12` and three parts, the
+        workers adopt the results in steps 4, 8, and 12 of each period. In general, part
+        :math:`p` has its turn in step :math:`\lfloor p H / P \rfloor`. Rows and steps
+        count from 1.
       delay: Number of local steps that the workers take during an exchange. It must be
         below `period // fragments`. The workers send their parameters, take `delay`
         local steps, and then adopt the result of the exchange. Adopting the result
-        discards the progress of those steps, unless `blend` keeps a part of it. With a
-        delay, the communication can overlap with the computation of the first of those
-        steps. The section "Overlap with the gradient" of
+        discards the progress of those steps, unless `blend` keeps a part of it. The
+        whole communication runs within the first of the `delay` steps, and can overlap
+        with that step's computation. The section "Overlap with the gradient" of
         :doc:`Topologies </topologies>` says which hardware and settings allow this
         overlap.
       blend: :math:`\alpha`, in [0, 1], the weight of the worker's own parameters when

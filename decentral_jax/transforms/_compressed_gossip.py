@@ -66,7 +66,7 @@ def compressed_gossip(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Applies the incoming update, and gossips compressed differences of parameters.
+    r"""Applies the incoming update, and gossips parameters with compressed messages.
 
     Each worker has a public model :math:`\hat x_i`: an approximation of its parameters
     :math:`x_i`, built from the messages that it has sent so far. In each step, the
@@ -103,14 +103,13 @@ def compressed_gossip(
     `topology.max_degree` compressed messages per step, and keeps two copies of the
     parameters, in at least float32.
 
-    On a symmetric topology without negative weights, `update` accepts the keyword
-    argument `active`, which says whether this worker is present, as in `dj.mix`. A
-    missing neighbor would not receive :math:`q_i`. A worker therefore changes its
-    public model only if the worker and all of its neighbors are present. While a worker
-    is missing, it and its neighbors continue to apply the term
-    :math:`\zeta (s_i - \hat x_i)` with outdated public models. Models can therefore
-    drift apart during a long outage. If workers are often missing, lower
-    `consensus_rate`.
+    To mark a worker as missing, pass `active=False` to its `update`. The argument
+    `active` requires a symmetric topology without negative weights. Every change of a
+    public model must reach all neighbors. A worker therefore changes its public model
+    only if the worker and all of its neighbors are present. All workers, even missing
+    ones, still move toward their neighbors in every step. These moves are computed from
+    the public models, some of which are then out of date. Models can therefore drift
+    apart during a long outage. If workers are often missing, lower `consensus_rate`.
 
     References:
       Koloskova, Stich & Jaggi, "Decentralized Stochastic Optimization and Gossip
@@ -186,7 +185,8 @@ def compressed_tracking(
     form, in the way that `dj.compressed_gossip` sends parameters. The public copy
     :math:`\hat v_i` is an approximation of the tracker, built from the messages that
     the worker has sent so far. Let :math:`g_{t,i}` be the worker's gradient in step
-    :math:`t`. Starting from :math:`v_{-1} = g_{-1} = \hat v_i = 0`, each step computes
+    :math:`t`. Before the first step, the tracker, its public copy, and the previous
+    gradient are 0. Each step computes
 
     .. math::
        \hat v_i \leftarrow \hat v_i + C(v_{t-1,i} - \hat v_i), \qquad
@@ -202,8 +202,9 @@ def compressed_tracking(
     and `dj.compressed_gossip` last. Give the two transformations different values of
     `seed`, so that their compressors draw different random numbers.
 
-    For the trackers, each worker sends at most `topology.max_degree` compressed
-    messages per step, and keeps four copies of the parameters, in at least float32.
+    In this transformation, each worker sends at most `topology.max_degree` compressed
+    messages per step. Its state holds four trees of the size of the parameters, in at
+    least float32.
 
     References:
       Zhao et al., "BEER: Fast O(1/T) Rate for Decentralized Nonconvex Optimization with

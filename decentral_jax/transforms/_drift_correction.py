@@ -33,8 +33,8 @@ class DriftCorrectionState(NamedTuple):
     """State of `drift_correction`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
-    # This worker's correction c_i. The corrections of all workers sum to 0. Shaped like
-    # the parameters, in at least float32.
+    # This worker's correction c_i. The corrections of all workers sum to 0, up to
+    # rounding. Shaped like the parameters, in at least float32.
     correction: optax.Updates
     # Sum of the corrected gradients since the last exchange. Shaped like the
     # parameters, in at least float32.
@@ -65,21 +65,22 @@ def drift_correction(
        c_i \leftarrow \kappa \Bigl(c_i + C(h_i) - \frac1n \sum_j C(h_j)\Bigr).
 
     Here :math:`C` is the compressor, and :math:`\kappa` is `strength`. The corrections
-    start at 0, and their sum over the workers stays 0.
+    start at 0, and their sum over the workers stays 0, up to rounding.
 
     In a chain, place this transformation before an algorithm with local steps, such as
     `dj.local_sgd`.
 
     An ideal correction turns each worker's gradient into the mean gradient of all
     workers, apart from the noise of the batches. At the optimum of the workers' mean
-    loss, this mean gradient is 0. With an ideal correction, the differences between the
-    workers' data therefore cause no drift away from that optimum, with either SGD or
-    Adam. `dj.scaffold` corrects the optimizer's updates instead of the gradients. Its
-    correction removes the drift at the optimum with SGD, but not with Adam.
+    loss, this mean gradient is 0. An ideal correction therefore prevents drift away
+    from that optimum, whether the optimizer is SGD or Adam. `dj.scaffold` corrects the
+    optimizer's updates instead of the gradients. That works for SGD, whose updates are
+    proportional to the gradients. Adam's updates are not, so `dj.scaffold` with Adam
+    can settle away from the optimum.
 
-    A correction is based on the gradients of earlier periods. If gradients change much
-    within a period, the full correction of :math:`\kappa = 1` can make training
-    unstable. In that case, lower `strength`.
+    A correction is based on the gradients of earlier periods. If the gradients change a
+    lot within a period, the default `strength` of 1 can make training unstable. In that
+    case, lower `strength`.
 
     Besides the compressor's state, each worker keeps two copies of the parameters, in
     at least float32.

@@ -77,12 +77,12 @@ class DetachedState(NamedTuple):
     # least float32.
     shared: optax.Params
     # This worker's residual e_i: what it has not sent yet. Shaped like the parameters,
-    # in at least float32. The residual is stored only in the cases in which
-    # `dj.error_feedback` keeps two copies of the parameters. Otherwise, this field is
-    # `()`, and the residual is computed as `(params - shared) / detach`.
+    # in at least float32. With some settings, the worker saves memory by computing the
+    # residual as `(params - shared) / detach`. This field is then `()`.
     residual: optax.Params
-    # The argument `detach`, as a floating-point scalar. It serves to compute a residual
-    # that is not stored. If the residual is stored, this field is `()`.
+    # The argument `detach`, as a floating-point scalar. The worker needs it only if it
+    # computes the residual from the parameters. If the residual is stored instead, this
+    # field is `()`.
     detach: jax.Array | tuple[()]
     # State of the compressor, equal on all workers.
     memory: PyTree
@@ -149,9 +149,10 @@ def error_feedback(
     The worker's parameters, at which it evaluates its next gradient, are then
     :math:`y_i = x + \lambda e_i`, where :math:`\lambda` is `detach`. With
     :math:`\lambda = 0`, the method is ordinary error feedback (EF-SGD). With
-    :math:`\lambda = 1`, it is called step-ahead error feedback, and with values in
-    between, detached error feedback (DEF). The signs in these equations differ from
-    those in the papers cited below, which subtract updates instead of adding them.
+    :math:`0 < \lambda < 1`, it is called detached error feedback (DEF). With
+    :math:`\lambda = 1`, it is called step-ahead error feedback. The signs in these
+    equations differ from those in the papers cited below, which subtract updates
+    instead of adding them.
 
     If `period` is above 1, each worker applies its own updates between exchanges. In
     the equations, :math:`u_i` then stands for the sum of the updates of one period.
@@ -162,11 +163,14 @@ def error_feedback(
     from its default, you must pass `params` to `update`.
 
     Besides the compressor's state, each worker keeps one copy of the parameters, in at
-    least float32. It keeps two copies in any of these cases:
+    least float32. In any of these cases, it keeps two copies, one for :math:`x` and one
+    for :math:`e_i`:
 
     - `period` is above 1.
     - `detach` is 0, and `evaluate` is "averaged".
-    - `detach` is above 0 and below 0.1, or is a JAX array.
+    - `detach` is above 0 and below 0.1. The parameters :math:`y_i` are then too close
+      to :math:`x` to recover :math:`e_i` accurately from the difference.
+    - `detach` is a JAX array.
     - `detach` is above 0, and some parameters are in half precision.
 
     Args:
@@ -178,8 +182,8 @@ def error_feedback(
         keeps for the next exchange. The rest is discarded.
       evaluate: Which model `dj.eval_params` returns. With "shared", it returns
         :math:`x`, which does not include the local steps since the last exchange. With
-        "averaged", it returns :math:`x` plus the mean of everything that the workers
-        have not sent yet, as in `dj.def_a_sgd`.
+        "averaged", it returns :math:`x` plus the mean of the workers' residuals, as in
+        `dj.def_a_sgd`. These residuals include any local steps since the last exchange.
       seed: Seed for the compressor's random numbers.
       axis_name: Name of the worker axis.
 

@@ -52,9 +52,10 @@ def error_reset(
     r"""Averages compressed updates, and periodically averages the compression errors.
 
     Each worker applies the mean of all compressed updates. It also applies the part
-    :math:`r_i` of its own update that compression has left out, and adds that part to
-    its error :math:`e_i`. With the incoming update :math:`u_i` and the worker's
-    parameters :math:`x_i`, each step computes
+    :math:`r_i` of its own update that compression has left out. No other worker applies
+    :math:`r_i`, so the models move apart. The worker adds up these parts, and the sum
+    is called its error :math:`e_i`. With the incoming update :math:`u_i` and the
+    worker's parameters :math:`x_i`, each step computes
 
     .. math::
        x_i \leftarrow x_i + \frac1n \sum_j C(u_j) + r_i, \qquad
@@ -75,9 +76,8 @@ def error_reset(
 
     Each worker stores the shared model, in at least float32, so that rounding does not
     drive the workers apart. Usually, the worker computes its error as its parameters
-    minus the shared model. If some parameters are in half precision, this difference
-    would lose small steps to rounding, so the worker stores its error instead of
-    computing it.
+    minus the shared model. If some parameters are in half precision, that subtraction
+    is too inaccurate, so the worker also stores its error.
 
     References:
       Algorithm 2 of the paper cited in `dj.cser`.

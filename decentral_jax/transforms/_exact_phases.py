@@ -40,8 +40,9 @@ def exact_phases(
     Training proceeds in phases of several iterations, where an iteration is one call of
     `update`. In phase :math:`k`, the parameters :math:`x_k` stay fixed until the last
     iteration. Let :math:`m` be the number of gossip rounds that this method needs for
-    an exact mean on `topology`. Let :math:`R` be the argument `rounds`, which equals
-    :math:`m` by default. A phase has two parts:
+    an exact mean on `topology`. The argument `rounds` sets :math:`R`, the number of
+    gradients that each worker collects per phase. By default, :math:`R = m`. A phase
+    has two parts:
 
     1. For :math:`R` iterations, each worker sends nothing, and computes the mean
        :math:`\bar g_k` of its own gradients.
@@ -63,12 +64,14 @@ def exact_phases(
     along edges that carry messages in both directions.
 
     Start all workers from the same parameters. They then take the same steps, up to
-    rounding. Parameters in float32 are never averaged, so rounding errors can slowly
-    move the models apart. Parameters in half precision could move apart much faster, so
-    the workers average such parameters with their neighbors in the last iteration of
-    each phase. This additional gossip round uses the default weights of
-    `dj.topology.from_graph`. Avoid optimizers that take signs, such as Lion: they can
-    turn rounding errors into opposite steps on different workers.
+    rounding. If the parameters are in float32, the workers average only their
+    gradients, and never their models. Rounding errors can therefore slowly move the
+    models apart. Parameters in half precision could move apart much faster, so the
+    workers average such parameters with their neighbors in the last iteration of each
+    phase. This additional gossip round uses the default weights of
+    `dj.topology.from_graph`. Avoid optimizers such as Lion, which reduce each entry of
+    the update to its sign. They can turn rounding errors into opposite steps on
+    different workers.
 
     References:
       Lu & De Sa, "Optimal Complexity in Decentralized Training", ICML 2021,

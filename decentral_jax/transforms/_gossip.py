@@ -74,8 +74,8 @@ def gossip(
     `active=False` applies its own update, but does not average with its neighbors.
 
     Each worker sends at most `topology.max_degree` times the bytes of the parameters
-    per step. If all workers are neighbors of each other and all weights are equal, the
-    workers normally use an all-reduce instead.
+    per step. If every entry of :math:`W` is :math:`1/n`, the workers use an all-reduce
+    instead, unless there are only two workers and you pass `wire_dtype`.
 
     References:
       See `dj.d_psgd` (combine-then-adapt); Sayed, "Adaptation, Learning, and
@@ -133,10 +133,11 @@ class ExactDiffusionState(NamedTuple):
 
     @property
     def joint(self) -> bool:
-        """Whether copying one worker's state to all workers would bias training.
+        """Whether each worker needs its own saved state to resume training.
 
         The value is True unless the workers average with an all-reduce. If it is True,
-        resume each worker from its own saved state.
+        do not copy one worker's state to all workers. Their corrections would no longer
+        sum to 0, and training would miss the optimum.
         """
         return not jax.tree.leaves(self.mean)
 
@@ -182,14 +183,14 @@ def exact_diffusion(
        y = x_t + u_t + c, \qquad x_{t+1} = W y, \qquad
        c \leftarrow c + \tfrac1K (W - I)\, y.
 
-    With :math:`K > 1`, the method is called local exact diffusion (LED). If, in
-    addition, :math:`W` computes the mean over all workers, the method is `dj.scaffold`.
+    With :math:`K > 1`, the method is called local exact diffusion (LED). `dj.scaffold`
+    is the special case of LED in which each exchange averages over all workers.
 
-    Place this transformation last in a chain. Unless `topology` is None, it must be
-    static, connected, symmetric, and doubly stochastic, and all eigenvalues of
-    :math:`W` must be above -1/3. Each worker sends at most `topology.max_degree` times
-    the bytes of the parameters per period. It keeps one copy of the parameters, in at
-    least float32. `wire_dtype` works as in `dj.mix`.
+    Place this transformation last in a chain. A topology must be static, connected,
+    symmetric, and doubly stochastic. In addition, all eigenvalues of :math:`W` must be
+    above -1/3. Each worker sends at most `topology.max_degree` times the bytes of the
+    parameters per period. It keeps one copy of the parameters, in at least float32.
+    `wire_dtype` works as in `dj.mix`.
 
     To average over all workers with an all-reduce, pass None as `topology`, or a
     complete graph with equal weights. Each worker then keeps two copies of the
@@ -204,8 +205,8 @@ def exact_diffusion(
       :math:`W`; Alghunaim, "Local Exact-Diffusion for Decentralized Optimization and
       Learning", IEEE TAC 2024, Algorithm 1 with :math:`\beta = 1/K`; Mishchenko et al.,
       "ProxSkip: Yes! Local Gradient Steps Provably Lead to Communication Acceleration!
-      Finally!", ICML 2022, Algorithm 2 (Scaffnew). With a fixed period, Scaffnew is
-      `dj.scaffold` with plain SGD.
+      Finally!", ICML 2022, Algorithm 2 (Scaffnew). Scaffnew exchanges in randomly
+      chosen steps. Apart from that, it equals `dj.scaffold` with plain SGD.
 
     Example:
       >>> import decentral_jax as dj, optax

@@ -41,9 +41,10 @@ def grab(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Orders each worker's examples by gradient balancing (GraB).
 
-    During each epoch, GraB builds the order of the next epoch. It looks for an order in
-    which the deviations of successive gradients from their mean largely cancel. Each
-    worker orders its own examples, and sends nothing.
+    During each epoch, GraB builds the order of the next epoch. Each example's gradient
+    deviates from the mean gradient of all examples. GraB looks for an order in which
+    these deviations largely cancel within short stretches, and not only over the whole
+    epoch. Each worker orders its own examples, and sends nothing.
 
     Let :math:`c = g - \bar g` be the deviation of an example's gradient :math:`g` from
     the mean gradient :math:`\bar g` of the previous epoch. In the first epoch,
@@ -134,9 +135,9 @@ def pair_balance(
     If `num_examples` is odd, the last example goes to the middle of the order.
 
     Each step must have an even number of examples, unless you pass `odd_batches=True`.
-    With that option, a gradient that is left over forms a pair with the first gradient
-    of the next step in the same epoch. Each worker keeps one copy of the parameters, or
-    two with `odd_batches`.
+    With that option, a step's last gradient may lack a partner. It is then paired with
+    the first gradient of the next step, unless the epoch has ended. Each worker keeps
+    one copy of the parameters, or two with `odd_batches`.
 
     References:
       Cooper et al., "Coordinating Distributed Example Orders for Provably Accelerated
@@ -160,17 +161,18 @@ def d_grab(
     gathered: bool = False,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Orders the examples of all workers jointly, by D-GraB, also called CD-GraB.
+    r"""Chooses the order of each worker's examples from the gradients of all workers.
 
-    Use this transformation like `dj.grab`, which explains the idea behind ordering
-    examples. Like `dj.pair_balance`, D-GraB builds the next epoch's order from pairs of
-    consecutive examples. For each pair, it either adds the difference of the two
-    gradients to a running sum :math:`r` or subtracts it, whichever keeps :math:`r`
-    smaller. This decision is called balancing, and determines the places of the two
-    examples in their worker's next order. In D-GraB, all workers share one running sum.
-    D-GraB balances the first pair of worker 0, then the first pair of worker 1, and so
-    on. It continues with the workers' second pairs in the same way. `update` returns
-    the mean gradient over all workers.
+    The method is distributed gradient balancing, called D-GraB or CD-GraB. Use this
+    transformation like `dj.grab`, which explains the idea behind ordering examples.
+    Like `dj.pair_balance`, D-GraB builds the next epoch's order from pairs of
+    consecutive examples. The difference between a pair's two gradients is either added
+    to a running sum :math:`r` or subtracted from it, whichever gives :math:`r` the
+    smaller norm. This decision is called balancing. It determines which of the two
+    examples goes toward the front of the next epoch's order, and which toward the back.
+    In D-GraB, all workers share one running sum. D-GraB balances the first pair of
+    worker 0, then the first pair of worker 1, and so on. It continues with the workers'
+    second pairs in the same way. `update` returns the mean gradient over all workers.
 
     By default, :math:`r` is cut into :math:`n` slices, and each worker holds one of
     them, so no central server is needed. Let :math:`d_1, d_2, \dots` be the gradient
@@ -178,8 +180,9 @@ def d_grab(
     into :math:`n` slices, too, and sends each slice to the worker that holds the
     matching slice of :math:`r`. An all-reduce then sums the inner products
     :math:`\langle d_i, d_j \rangle` and :math:`\langle r, d_i \rangle` over the slices.
-    From these products, all workers compute the same decisions, and each worker updates
-    its slice of :math:`r`.
+    Each decision depends only on the sign of an inner product with the running sum, so
+    these products suffice to balance all pairs. All workers reach the same decisions,
+    and each worker updates its slice of :math:`r`.
 
     Suppose that the parameters take :math:`b` bytes in float32, and that each worker
     has :math:`P` pairs per step. Each worker then sends about
@@ -201,10 +204,10 @@ def d_grab(
         :math:`4 k` bytes.
       gathered: Whether every worker receives all differences in full, and balances them
         by itself. This variant exists for comparison with the default, which uses
-        slices. The two variants give the same orders, unless rounding changes a close
-        decision. With True, each worker sends :math:`2 b (n - 1) / n + b P (n - 1)`
-        bytes per step, and :math:`r` takes :math:`b` bytes. With a `sketch`, this
-        argument is ignored.
+        slices. The two variants give the same orders, unless rounding flips the sign of
+        an inner product that is nearly 0. With True, each worker sends
+        :math:`2 b (n - 1) / n + b P (n - 1)` bytes per step, and :math:`r` takes
+        :math:`b` bytes. With a `sketch`, this argument is ignored.
       axis_name: Name of the worker axis.
 
     References:

@@ -41,12 +41,12 @@ def kernel_halving(
     decision for each pair of examples is partly random.
 
     Let :math:`d` be the difference between the gradients of a pair, and draw :math:`u`
-    uniformly from :math:`[-1, 1]`. Let :math:`r` be the running sum, and let :math:`a`
-    be the threshold defined below. If
-    :math:`\langle r, d \rangle \le u a`, then :math:`d` is added to :math:`r`.
-    Otherwise, :math:`d` is subtracted from :math:`r`. The threshold depends on
-    :math:`b = \|d\|`, and on a running scale :math:`\sigma` that grows during the
-    epoch:
+    uniformly from :math:`[-1, 1]`. Let :math:`r` be the running sum of the earlier
+    differences, each with the sign that was chosen for it. Let :math:`a` be the
+    threshold defined below. If :math:`\langle r, d \rangle \le u a`, then :math:`d` is
+    added to :math:`r`. Otherwise, :math:`d` is subtracted from :math:`r`. The threshold
+    depends on :math:`b = \|d\|`, and on a running scale :math:`\sigma` that grows
+    during the epoch:
 
     .. math::
        a = \max(b^2, b \sigma \sqrt{2 L}), \qquad
@@ -61,12 +61,12 @@ def kernel_halving(
 
     Each worker's batch must have an even size, but `num_examples` may be odd. A worker
     sends what it would send in `dj.d_grab`, and also the squared norm of each
-    difference. The program of the paper cited below uses only one worker, and this
+    difference. The code that accompanies the paper below uses only one worker. This
     transformation extends the method to several workers.
 
     References:
-      Carrell, Gong, Shetty, Dwivedi & Mackey, "Low-Rank Thinning", ICML 2025, program
-      `microsoft/khsgd`.
+      Carrell, Gong, Shetty, Dwivedi & Mackey, "Low-Rank Thinning", ICML 2025, with code
+      in `microsoft/khsgd`.
 
     Example:
       >>> import decentral_jax as dj, optax

@@ -56,13 +56,13 @@ def local_tracking(
 
     Place this transformation last in a chain. Each worker sends at most
     `2 * topology.max_degree` times the bytes of the parameters per period. It keeps two
-    copies of the parameters, in at least float32. `dj.exact_diffusion` accepts fewer
-    topologies, but sends half as much with the same topology and period, because it
-    exchanges only the models.
+    copies of the parameters, in at least float32. `dj.exact_diffusion` exchanges only
+    the models, and thus sends half as much per exchange as this transformation.
+    However, it accepts fewer topologies.
 
     Raises:
-      ValueError: If `topology` is not connected, or not stable as
-        `dj.topology.Topology.is_stable` defines it.
+      ValueError: If `topology` is not connected, or if `topology.is_stable` is False.
+        Every doubly stochastic topology is stable.
 
     References:
       Liu, Lin, Koloskova & Stich, "Decentralized Gradient Tracking with Local Steps",

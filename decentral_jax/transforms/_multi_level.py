@@ -58,7 +58,7 @@ def multi_level(
     hub_axis: str = "hub",
     worker_axis: str = "worker",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Averages inside hubs every `tau` ticks, and between hubs every `q * tau` ticks.
+    r"""Averages models often inside each hub, and less often between hubs.
 
     A hub is a group of workers. The workers are arranged along two named JAX axes:
     `hub_axis` numbers the hubs, and `worker_axis` numbers the workers within a hub.
@@ -76,8 +76,8 @@ def multi_level(
     the averages of neighboring hubs, and applies only every :math:`q \tau` ticks.
 
     :math:`H` is the mixing matrix of `hub_topology`, which must be connected and doubly
-    stochastic, and may be a schedule. If the hubs hold different shares of the data,
-    the topology must also be symmetric, without negative weights. In that case, this
+    stochastic, and may be a schedule. If the hubs hold unequal amounts of data, the
+    topology must also be symmetric, without negative weights. In that case, this
     transformation adjusts :math:`H` with `dj.topology.reweighted`. Mixing then
     preserves the weighted mean of the hubs' models, in which each hub counts by its
     share of the data.
@@ -85,14 +85,15 @@ def multi_level(
     `shares` gives each worker's share of all data, with one row per hub. The shares
     must sum to 1, and None means equal shares. If hubs have different sizes, the rows
     may differ in length. The length of the longest row must equal the size of
-    `worker_axis`. Shorter rows are padded with zeros, and the model of a worker with
-    share 0 does not count in the averages.
+    `worker_axis`. In a hub with a shorter row, the remaining workers along that axis
+    get the share 0. The model of a worker with share 0 does not count in the averages.
 
     Place this transformation last in a chain. Suppose that the parameters take `b`
     bytes, and that `worker_axis` has `n` workers. Every `tau` ticks, each worker sends
     about `2 b (n - 1) / n` bytes inside its hub. Every `q * tau` ticks, the hub's
-    average is cut into `n` parts, and each worker sends one part to other hubs. For
-    this exchange, a worker sends at most about `hub_topology.max_degree * b / n` bytes.
+    average is cut into `n` parts, one per worker. Each worker sends its part to the
+    neighboring hubs. For this exchange, a worker sends at most about
+    `hub_topology.max_degree * b / n` bytes.
 
     Raises:
       ValueError: If `tau` or `q` is below 1, or if `hub_topology` lacks a required

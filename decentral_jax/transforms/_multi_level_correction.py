@@ -50,10 +50,11 @@ def multi_level_correction(
        z_i \leftarrow z_i + \tfrac1\tau (\bar x_d - x_i), \qquad
        y_d \leftarrow y_d + \tfrac{1}{q \tau} (\bar x - \bar x_d)
 
-    Both corrections start at 0. After each average over all workers, :math:`z_i` is
-    reset to 0. Until :math:`z_i` has been built up again, the drift within hubs is not
-    fully corrected. With :math:`q = 1`, every average is over all workers. In that
-    case, :math:`z_i` is always 0, and the drift within hubs is not corrected at all.
+    Both corrections start at 0. In the steps that average over all workers, the update
+    of :math:`z_i` above does not apply: :math:`z_i` is reset to 0 instead. Until
+    :math:`z_i` has been built up again, the drift within hubs is not fully corrected.
+    With :math:`q = 1`, every average is over all workers. In that case, :math:`z_i` is
+    always 0, and the drift within hubs is not corrected at all.
 
     Place this transformation last in a chain. Each worker keeps one copy of the
     parameters, in at least float32.

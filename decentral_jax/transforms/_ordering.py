@@ -40,8 +40,8 @@ class OrderingState(NamedTuple):
     # An int32 vector in which transformations such as `dj.grab` build the order of the
     # next epoch, step by step.
     following: jax.Array
-    # Running sums from which the transformation builds the next order, such as the sum
-    # r of `dj.grab`. With `dj.random_reshuffling`, this field is `()`.
+    # Running sums of gradients, from which transformations such as `dj.grab` build the
+    # next order. With `dj.random_reshuffling`, this field is `()`.
     balance: PyTree
 
     def next_examples(self, batch_size: int) -> jax.Array:

@@ -25,7 +25,7 @@ class ProximalTermState(NamedTuple):
 def proximal_term(
     strength: float | jax.Array, *, period: int
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Adds a term to each gradient to pull the parameters toward their earlier values.
+    r"""Pulls the parameters toward the values that they had at the start of the period.
 
     .. math::
        g_i \leftarrow g_i + \mu (x_i - z)

@@ -44,10 +44,11 @@ def push_sum(
 
     Each worker sends a fraction of its model :math:`x`, such as :math:`x / 3`, to each
     of its neighbors, and keeps the remaining fraction. It then adds up what it has kept
-    and what it has received. The kept and received fractions need not sum to 1, so the
-    result can have the wrong scale. To measure that scale, each worker also has a
-    scalar weight :math:`w`, which it sends and adds up in the same way. The quotient
-    :math:`z = x / w` is the model at the right scale.
+    and what it has received. A worker may receive more or less than it gives away. If
+    it keeps 1/2 of its model and receives 1/3 of another, the sum has only 5/6 of the
+    right scale. To measure the scale, each worker also has a scalar weight :math:`w`,
+    which it sends and adds up in the same way. The quotient :math:`z = x / w` is the
+    model at the right scale.
 
     Let :math:`P_t` be the mixing matrix of `topology` in step :math:`t`. Each of its
     columns must sum to 1. With the incoming update :math:`u`, each step computes
@@ -56,10 +57,10 @@ def push_sum(
        x \leftarrow P_t (x + u), \qquad w \leftarrow P_t w, \qquad z = x / w,
        \qquad w_0 = 1.
 
-    A worker's parameters are :math:`z`, so it evaluates its gradients there.
-    A gossip round can change the mean of :math:`z` over the workers, but it preserves
-    the mean of :math:`x = w z`. `dj.eval_params` therefore returns the mean of
-    :math:`x`.
+    Your `params` hold the rescaled model :math:`z`, so gradients are evaluated at
+    :math:`z`. A gossip round can change the mean of :math:`z` over the workers, but it
+    preserves the mean of :math:`x = w z`. `dj.eval_params` therefore returns the mean
+    of :math:`x`.
 
     Place this transformation last in a chain. In each step, a worker sends its
     fractions of :math:`x` and :math:`w` to at most `topology.max_degree` other workers.

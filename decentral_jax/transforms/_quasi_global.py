@@ -60,18 +60,18 @@ def quasi_global_momentum(
     `nesterov=True`, the term :math:`\beta m_j + g_j` is replaced by
     :math:`\beta (\beta m_j + g_j) + g_j`.
 
-    This transformation is a complete optimizer, so do not chain it with another one.
-    Use it alone, or after transformations of gradients. `topology` gives the mixing
-    matrix :math:`W`, and must be a doubly stochastic topology or schedule. `wire_dtype`
-    works as in `dj.mix`.
+    This transformation is a complete optimizer, so do not chain it with another
+    optimizer. Use it alone, or after transformations of gradients. `topology` gives the
+    mixing matrix :math:`W`, and must be doubly stochastic. It may cycle through several
+    matrices. `wire_dtype` works as in `dj.mix`.
 
     Each worker sends at most `topology.max_degree` times the bytes of the parameters
     per step. It keeps one copy of the parameters, in at least float32.
 
     Raises:
       ValueError: If `learning_rate`, `momentum`, or `factor` is out of range.
-      ValueError: If `topology` is not connected, or not stable as
-        `dj.topology.Topology.is_stable` defines it.
+      ValueError: If `topology` is not connected, or if `topology.is_stable` is False.
+        Every doubly stochastic topology is stable.
 
     References:
       Lin et al., "Quasi-Global Momentum: Accelerating Decentralized Deep Learning on

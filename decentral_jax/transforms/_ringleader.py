@@ -44,7 +44,7 @@ class RingleaderState(NamedTuple):
 
     @property
     def served_workers(self) -> int:
-        """Number of workers in this state; the run must have the same number."""
+        """The `num_workers` of `dj.ringleader`; the run must have this many workers."""
         return self.rows.shape[-1]
 
 
@@ -56,21 +56,22 @@ def ringleader(
     This method is called Ringleader ASGD (asynchronous SGD). In asynchronous training,
     fast workers send more gradients than slow ones. If the workers' data differ, the
     model is then biased toward the data of the fast workers. With this wrapper, the
-    master works in rounds. To take a step from its model :math:`x_k`, it first averages
-    the :math:`b_i` gradients :math:`g_i^j` that worker :math:`i` has sent so far in the
-    round. It then averages over the workers:
+    master works in rounds. Suppose that worker :math:`i` has sent :math:`b_i` gradients
+    :math:`g_i^1, g_i^2, \dots` so far in the round. To take a step from its model
+    :math:`x_k`, the master first averages each worker's gradients. It then averages
+    over the workers:
 
     .. math::
        x_{k+1} = x_k + \operatorname{optimizer}(\bar g), \qquad
        \bar g = \frac{1}{n} \sum_{i=1}^n \frac{1}{b_i} \sum_{j=1}^{b_i} g_i^j
 
     In each round, the master collects gradients until every worker has sent at least
-    one. The gradient of the last worker to do so triggers the round's first step. The
-    next gradient from each of the other workers triggers one more step. A round thus
-    has :math:`n` steps, one per worker. Once a worker's gradient has triggered a step,
-    the worker's further gradients belong to the next round. Because every round needs a
-    gradient from every worker, the master soon stops taking steps if one worker stops
-    sending gradients.
+    one. The gradient that completes this collection triggers the round's first step.
+    Each of the other :math:`n - 1` workers then triggers one step with its next
+    gradient. A round thus has :math:`n` steps, one per worker. Once a worker's gradient
+    has triggered a step, the worker's further gradients belong to the next round.
+    Because every round needs a gradient from every worker, the master soon stops taking
+    steps if one worker stops sending gradients.
 
     Pass the result as the optimizer of `dj.asynchronous` or `dj.engine.run`.
     `num_workers` is :math:`n`, and must equal the number of workers in the run. In
@@ -78,8 +79,9 @@ def ringleader(
     gradient.
 
     This wrapper assumes that a worker gets the master's newest model whenever it starts
-    a new gradient. So do not pass `dj.asynchronous` a trace (a record of arrivals) with
-    artificial delays, such as one from `dj.traces.uniform_delay`.
+    a new gradient. Some traces (records of arrivals), such as those from
+    `dj.traces.uniform_delay`, break this assumption. Do not use such traces with this
+    wrapper.
 
     References:
       Maranjyan & Richtárik, "Ringleader ASGD: The First Asynchronous SGD with Optimal

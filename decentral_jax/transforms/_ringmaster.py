@@ -18,8 +18,9 @@ class RingmasterState(NamedTuple):
     """State of `ringmaster`."""
 
     # shape=(R,), dtype=int32: ages of the last R gradients that the master has applied.
-    # The age of a gradient is 1 right after its arrival, and grows by 1 with each
-    # further arrival. Entries that are not used yet hold the largest int32.
+    # The age of a gradient is 1 right after its arrival. It grows by 1 whenever another
+    # gradient arrives, even an ignored one. Entries that are not used yet hold the
+    # largest int32.
     ages: jax.Array
     # State of the wrapped optimizer.
     inner: optax.OptState
@@ -31,10 +32,11 @@ def ringmaster(
     r"""Wraps a master's optimizer so that it ignores gradients that are too old.
 
     This method is called Ringmaster ASGD (asynchronous SGD). Suppose that a worker has
-    evaluated a gradient at one of the master's models. The gradient's delay
-    :math:`\delta` is the number of steps that the master has taken since it had that
-    model. Let :math:`R` be `threshold`, and let :math:`x_k` be the master's model after
-    :math:`k` steps. When the gradient arrives, the master computes
+    evaluated a gradient at one of the master's models. By the time the gradient
+    arrives, the master is :math:`\delta` steps beyond that model. We call
+    :math:`\delta` the gradient's delay. Let :math:`R` be `threshold`, and let
+    :math:`x_k` be the master's model after :math:`k` steps. When the gradient arrives,
+    the master computes
 
     .. math::
        x_{k+1} = x_k + \operatorname{optimizer}(g(x_{k - \delta}))
@@ -45,11 +47,11 @@ def ringmaster(
 
     Pass the result as the optimizer of `dj.asynchronous` or `dj.engine.run`. Those
     functions do not distinguish ignored gradients from applied ones. An ignored
-    gradient therefore appears in the record of arrivals (`dj.traces.Trace`), adds to
-    the reported staleness of other gradients, and counts toward the `num_gradients` of
-    `dj.engine.run`. In contrast, the delay :math:`\delta` counts only the gradients
-    that were applied. `optimizer` receives :math:`\delta` as the keyword argument
-    `staleness`.
+    gradient therefore counts toward the `num_gradients` of `dj.engine.run`. It also
+    appears in the record of arrivals (`dj.traces.Trace`), where it adds to the
+    staleness of other gradients. In contrast, the delay :math:`\delta` counts only the
+    gradients that were applied. `optimizer` receives :math:`\delta` as the keyword
+    argument `staleness`.
 
     References:
       Maranjyan, Tyurin & Richtárik, "Ringmaster ASGD: The First Asynchronous SGD with

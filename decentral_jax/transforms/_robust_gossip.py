@@ -25,7 +25,7 @@ __all__ = ["clipped_gossip", "trimmed_gossip"]
 def clipped_gossip(
     topology: AnyTopology, *, radius: float | jax.Array, axis_name: AxisName = "workers"
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Gossips parameters, and limits how far each neighbor can move a worker.
+    r"""Gossips parameters, and limits how much each neighbor can change a model.
 
     With the incoming update :math:`u_i`, the updated model :math:`y_i = x_i + u_i`, and
     the mixing matrix :math:`W`,
@@ -37,8 +37,9 @@ def clipped_gossip(
     Here :math:`\tau` is `radius`, and the norm is taken over all arrays together.
     Whatever neighbor :math:`j` sends, its message can move the model of worker
     :math:`i` by at most :math:`W_{ij} \tau` per step. A message that contains inf or
-    NaN has no effect. Workers whose models are closer than :math:`\tau` mix as in
-    `dj.gossip` with `order="adapt_then_combine"`.
+    NaN has no effect. If no two neighbors' updated models are more than :math:`\tau`
+    apart, nothing is clipped. The step then equals `dj.gossip` with
+    `order="adapt_then_combine"`.
 
     Place this transformation last in a chain. Choose a `radius` slightly above the
     usual distance between the models of two neighbors. Each worker sends its parameters
@@ -106,10 +107,10 @@ def trimmed_gossip(
     where :math:`S_i` is the set of neighbors that remain for this entry. NaN counts as
     the largest value.
 
-    If at most :math:`b` neighbors of a worker are faulty or hostile, every remaining
-    value lies within the range of the values that the honest neighbors have sent.
-    Unlike plain gossip, trimming can change the mean of the workers' models, even if no
-    worker is faulty or hostile.
+    Suppose that at most :math:`b` neighbors of a worker are faulty or hostile. Every
+    value that survives the trimming then lies within the range of the honest neighbors'
+    values. Unlike plain gossip, trimming can change the mean of the workers' models,
+    even if no worker is faulty or hostile.
 
     Place this transformation last in a chain. `topology` must be static, connected, and
     doubly stochastic, although the result depends only on which workers are neighbors,

@@ -47,8 +47,9 @@ def sharded(
     where the optimizer exchanges arrays only with device :math:`d` of the other
     workers. No device gathers a worker's whole arrays.
 
-    Plain gossip, averaging, and local steps treat each entry separately, and so do SGD
-    and Adam. They give the same results as on workers with one device, up to rounding.
+    SGD, Adam, plain gossip, averaging, and local steps treat each entry of an array
+    separately. All of them therefore give the same results as on workers with one
+    device, up to rounding.
 
     Some optimizers, such as LAMB, Adafactor, and Muon, compute a norm, mean, or matrix
     product of an array. Each device computes that quantity from only its own part of
@@ -63,9 +64,11 @@ def sharded(
     that choose the order of the training examples, such as `dj.d_grab`, must also come
     before the wrapper.
 
-    Do not compute a norm of arrays that were joined first, as in
-    `optax.flatten(optax.clip_by_global_norm(1.0))`. This wrapper does not detect such a
-    norm, and the devices' copies of an unsplit array can become different.
+    Do not put `optax.flatten(optax.clip_by_global_norm(1.0))` inside the wrapper,
+    either. `optax.flatten` concatenates the arrays, which hides the global norm from
+    the wrapper's checks, so you get no error. If `specs` leaves an array unsplit, each
+    device has its own copy of that array. The devices would clip by different norms,
+    and these copies would move apart.
 
     Raises:
       ValueError: If the workers were created without `inner` axes, or if `specs` does
@@ -74,9 +77,9 @@ def sharded(
         examples, `optax.apply_if_finite`, or an `optax.MultiSteps` that skips updates.
       ValueError: If the optimizer applies `optax.clip_by_global_norm` to several
         arrays, and `specs` splits any array.
-      ValueError: If the optimizer contains a transformation of this library that treats
-        all arrays together, but `specs` does not split them all over the same axes.
-        Examples are `dj.send_less`, `dj.clipped_gossip`, and compression with
+      ValueError: If `specs` splits different arrays over different mesh axes, or splits
+        only some arrays, and the optimizer does not support that. Examples of such
+        optimizers are `dj.send_less`, `dj.clipped_gossip`, and any that compress with
         `whole_model=True`.
 
     Example:

@@ -32,17 +32,19 @@ class StormState(NamedTuple):
 def storm(weight: optax.ScalarOrSchedule) -> optax.GradientTransformationExtraArgs:
     r"""Replaces the gradient by an estimate with less noise (STORM).
 
-    Each step needs two gradients of the same batch: at the current parameters, and
-    at the previous ones. If the parameters have changed little, most of the batch's
-    noise cancels in the difference between the two gradients. The step uses that
-    difference to update :math:`v`, its estimate of the gradient:
+    Each step computes two gradients on the same batch: one at the current parameters,
+    and one at the parameters of the previous step. If the parameters have changed
+    little, most of the batch's noise cancels in the difference between the two
+    gradients. The step uses that difference to update :math:`v`, its estimate of the
+    gradient:
 
     .. math::
        v_t = g_t(x_t) + (1 - \beta_t) \bigl( v_{t-1} - g_t(x_{t-1}) \bigr),
        \qquad v_0 = g_0(x_0),
 
-    where :math:`g_t(x)` is the gradient at :math:`x` of the batch of step :math:`t`.
-    :math:`\beta` is `weight`, a number in [0, 1] or a schedule.
+    where :math:`g_t(x)` is the gradient at the parameters :math:`x`, computed on the
+    batch of step :math:`t`. The argument `weight` gives :math:`\beta_t`, as a number in
+    [0, 1] or as a function of the step :math:`t`.
 
     Pass :math:`g_t(x_t)` to `update` as usual. Also pass the keyword argument
     `grad_fn`, a function that maps parameters to the gradient of the current batch.
@@ -54,10 +56,11 @@ def storm(weight: optax.ScalarOrSchedule) -> optax.GradientTransformationExtraAr
     mean gradient of all workers. Two published algorithms use this combination:
 
     - For GT-HSGD, pass `order="adapt_then_combine"` to `dj.dsgt`. The chain then
-      corresponds to that algorithm, except in the first step.
-    - GT-SARAH sets :math:`\beta_t = 1` at regular intervals. In those steps, each
-      worker computes its gradient on all of its examples. In the other steps,
-      :math:`\beta_t = 0`.
+      follows the rule of GT-HSGD from the second step on. In the first step, GT-HSGD
+      gossips the gradient estimates, and the chain does not.
+    - For GT-SARAH, pass a `weight` function that returns 1 at regular intervals, and 0
+      otherwise. In the steps with weight 1, let each worker compute its gradient on all
+      of its examples.
 
     Raises:
       TypeError: If `update` gets no `grad_fn`.

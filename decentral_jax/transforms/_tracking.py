@@ -61,21 +61,23 @@ def track_gradients(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Replaces the gradient by a tracker: an estimate of the mean gradient.
 
-    Each worker updates its tracker :math:`y` by gossip, and adds the change of its own
-    gradient :math:`g` since the last step. The tracker starts at :math:`y_0 = g_0`.
-    With the mixing matrix :math:`W`, `order` chooses between two rules:
+    Each worker averages its tracker :math:`y` with its neighbors' trackers. It also
+    adds :math:`g_t - g_{t-1}` to the tracker: its current gradient minus its previous
+    one. The tracker starts at :math:`y_0 = g_0`. With the mixing matrix :math:`W`,
+    `order` chooses between two rules:
 
     - "combine_then_adapt": :math:`y_t = W y_{t-1} + g_t - g_{t-1}`.
     - "adapt_then_combine": :math:`y_t = W (y_{t-1} + g_t - g_{t-1})`.
 
-    With either rule, the trackers of all workers have the same sum as their gradients:
-    :math:`\sum_i y_{t,i} = \sum_i g_{t,i}`.
+    With either rule, the trackers of all workers have the same sum as their gradients,
+    up to rounding: :math:`\sum_i y_{t,i} = \sum_i g_{t,i}`.
 
     In a chain, place this transformation before the optimizer, and `dj.gossip` last.
-    The arguments mean the same as in `dj.gossip`, and so does the keyword
-    argument `active` of `update`. With float32 gradients, a worker sends up to about
-    `topology.max_degree` times the size of its gradient per step for its tracker. It
-    keeps two copies of the gradients, in at least float32.
+    `topology` must be connected and doubly stochastic, and may be a schedule.
+    `wire_dtype`, and the keyword argument `active` of `update`, work as in `dj.mix`. In
+    each step, a worker sends its tracker to at most `topology.max_degree` neighbors.
+    The tracker has the size of the gradient. Each worker keeps two copies of the
+    gradients, in at least float32.
 
     If this transformation and `dj.gossip` both use "combine_then_adapt", their
     exchanges can overlap with the backward pass. The price is that training can need a
@@ -140,8 +142,8 @@ class AcceleratedTrackingState(NamedTuple):
     """State of `accelerated_tracking`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of iterations so far
-    # Sum of this worker's gradients so far in this phase, divided by R. Shaped like the
-    # parameters, in at least float32.
+    # Sum of this worker's gradients so far in this phase, divided by `rounds`, the
+    # number of iterations in a phase. Shaped like the parameters, in at least float32.
     total: optax.Updates
     # This worker's mean gradient in the previous phase. Shaped like the parameters, in
     # at least float32.
@@ -170,14 +172,14 @@ def accelerated_tracking(
     wire_dtype: jax.typing.DTypeLike | None = None,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Tracks the mean gradient in phases, with accelerated gossip (DeTAG).
+    r"""Tracks the mean gradient, with several gossip rounds per optimizer step.
 
-    As in `dj.track_gradients`, each worker has a tracker :math:`y`, its estimate of the
-    mean gradient of all workers. Training proceeds in phases of :math:`R` iterations,
-    where :math:`R` is `rounds`, and an iteration is one call of `update`. In phase
-    :math:`k`, the parameters :math:`x_k` stay fixed until the last iteration. Let
-    :math:`g(x_k; \xi_r)` be the worker's gradient on the batch :math:`\xi_r` of
-    iteration :math:`r`. A phase computes
+    This method is called DeTAG. As in `dj.track_gradients`, each worker has a tracker
+    :math:`y`, its estimate of the mean gradient of all workers. Training proceeds in
+    phases of :math:`R` iterations, where :math:`R` is `rounds`, and an iteration is one
+    call of `update`. In phase :math:`k`, the parameters :math:`x_k` stay fixed until
+    the last iteration. Let :math:`g(x_k; \xi_r)` be the worker's gradient on the batch
+    :math:`\xi_r` of iteration :math:`r`. A phase computes
 
     .. math::
        \bar g_k &= \tfrac1R \textstyle\sum_r g(x_k; \xi_r) \\
@@ -186,15 +188,16 @@ def accelerated_tracking(
        y_{k+1} &= \tilde y + \bar g_k - \bar g_{k-1},
        \qquad y_0 = \bar g_{-1} = 0
 
-    where :math:`\mathrm{AG}_R` stands for :math:`R` rounds of accelerated gossip, as in
-    `dj.accelerated_mix`, and :math:`\mathrm{inner}` is `optimizer`. For SGD with the
-    learning rate :math:`\gamma`, :math:`\mathrm{inner}(y) = -\gamma y`. After every
-    phase, the trackers have the same sum as that phase's averaged gradients:
-    :math:`\sum_i y_{k+1,i} = \sum_i \bar g_{k,i}`.
+    where :math:`\mathrm{AG}_R` stands for :math:`R` rounds of accelerated gossip
+    (gossip with momentum), as in `dj.accelerated_mix`. The function
+    :math:`\mathrm{inner}` returns the update that `optimizer` computes. For SGD with
+    the learning rate :math:`\gamma`, :math:`\mathrm{inner}(y) = -\gamma y`. After every
+    phase, the sum of all workers' trackers equals the sum of their mean gradients
+    :math:`\bar g_k`, up to rounding: :math:`\sum_i y_{k+1,i} = \sum_i \bar g_{k,i}`.
 
-    `topology` must be static, connected, symmetric, and doubly stochastic, and -1 must
-    not be an eigenvalue of its mixing matrix. The optimizer takes one step per phase,
-    so its schedules count phases.
+    `topology` must be static, connected, symmetric, and doubly stochastic. In addition,
+    its mixing matrix must not have the eigenvalue -1. The optimizer takes one step per
+    phase, so its schedules count phases.
 
     `when` chooses in which iterations the gossip rounds take place:
 
@@ -205,9 +208,10 @@ def accelerated_tracking(
       worker is missing, both options give the same result up to rounding.
 
     `wire_dtype`, and the keyword argument `active` of `update`, work as in `dj.mix`.
-    The value of `active` applies only to the gossip rounds that the same call of
-    `update` performs. With float32 parameters, a worker sends up to about
-    `2 * topology.max_degree` times the size of its parameters in each round.
+    With "every_step", `active` applies to the round of the current iteration. With
+    "phase_end", only its value in the last iteration of a phase matters. With float32
+    parameters, a worker sends up to about `2 * topology.max_degree` times the size of
+    its parameters in each round.
 
     References:
       Algorithms 2-3 of the paper cited in `dj.detag`.
