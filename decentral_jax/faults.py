@@ -23,8 +23,9 @@ def sample_active(
 ) -> jax.Array:
     """Returns whether this worker takes part in a round, to simulate missing workers.
 
-    In each round of communication, exactly `missing` workers do not take part. They are
-    drawn uniformly at random, independently of the other rounds.
+    In each round of communication, exactly `missing` workers do not take part. The
+    missing workers are drawn uniformly at random, with an independent draw for each
+    round.
 
     Args:
       step: Number of the round. It must be equal on all workers.

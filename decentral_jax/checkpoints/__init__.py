@@ -7,8 +7,8 @@ Orbax writes and reads the arrays. This module adds three things:
 - A run can resume on other devices, or with a different number of workers.
 
 Each checkpoint is a folder named `<step>`. If a checkpoint of that step already exists,
-the new one is named `<step>.<attempt>`, such as `100.1`. A save thus never writes into
-an existing checkpoint. Each checkpoint holds:
+the new one gets a suffix: after `100` come `100.1`, `100.2`, and so on. A save thus
+never writes into an existing checkpoint. Each checkpoint holds:
 
 - `state/`: the arrays, written by Orbax.
 - `notes.json`: the argument `data` of `Checkpoints.save`, and facts about the

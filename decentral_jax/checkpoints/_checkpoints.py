@@ -92,19 +92,23 @@ class Checkpoints:
     the program, or use a `with` block. Otherwise, the last checkpoint may stay
     unfinished.
 
-    Every checkpoint belongs to a run. A new `Checkpoints` object starts a new run. If
-    the object restores a checkpoint, it continues that checkpoint's run instead, and
-    later deletes that run's old checkpoints. However, if the restored checkpoint has
-    fields that your state lacks, the object starts a new run, so that the saved values
-    of these fields are not deleted.
+    A *run* is a series of checkpoints that continue each other, even across restarts of
+    the program. A new `Checkpoints` object starts a new run. If the object restores a
+    checkpoint, it continues that checkpoint's run instead, and later deletes that run's
+    old checkpoints.
 
-    Once a new checkpoint is complete, the following are deleted:
+    There is one exception. `restore` can skip a saved field that your state no longer
+    has, such as a field that was removed from a named tuple. The object then starts a
+    new run, so that it never deletes the checkpoints that still hold this field.
 
-    - Older checkpoints of the current run, so that at most `keep` complete ones remain,
-      and only one per step.
-    - Older unfinished checkpoints of other runs, but only those that this object has
-      already warned about, for example during `restore`.
-    - The remains of an interrupted deletion.
+    Once a new checkpoint is complete, the object cleans up the folder:
+
+    - Of the current run, it keeps the latest complete checkpoints, with at most one per
+      step. `keep` says how many. It deletes the run's other checkpoints.
+    - It deletes older unfinished checkpoints of other runs, if it has skipped them
+      before with a warning, for example in `restore`.
+    - When it deletes a checkpoint, it also removes the remains of any interrupted
+      deletion.
 
     Everything else in the folder stays, including the complete checkpoints of other
     runs.
@@ -200,15 +204,17 @@ class Checkpoints:
             Batch statistics, step counters, and PRNG keys can be part of these trees,
             or follow as further trees.
           data: Other values to save, such as the epoch or the position of a
-            `dj.data.Loader`. They must be JSON values, bytes, or NumPy values, and must
-            be equal in all processes. NumPy arrays are restored as lists, and NumPy
-            scalars as numbers. When encoded as JSON, `data` must be smaller than 1 GiB,
-            and nested fewer than 200 levels deep.
+            `dj.data.Loader`. `data` may hold anything that JSON can represent, and also
+            bytes, NumPy arrays, and NumPy scalars. It must be equal in all processes.
+            NumPy arrays are restored as lists, and NumPy scalars as numbers. When
+            encoded as JSON, `data` must be smaller than 1 GiB, and nested fewer than
+            200 levels deep.
 
         Raises:
-          ValueError: If the folder holds a complete checkpoint of a later step, because
-            `restore` would choose that checkpoint instead of the new one. Also if
-            `data` exceeds its limits, or if some processes cannot see the folder.
+          ValueError: If the folder holds a complete checkpoint of a later step. Saving
+            would be useless, because `restore` would choose that later checkpoint. The
+            error is also raised if `data` exceeds its limits, or if some processes
+            cannot see the folder.
           RuntimeError: If the previous save has failed in the background.
         """
         # Only one save runs at a time.
@@ -258,18 +264,20 @@ class Checkpoints:
 
         - All workers start with the same parameters: those that `dj.eval_params`
           returns for the old workers.
-        - The state of an optax transformation, such as Adam's moments, is kept if its
-          arrays were equal on all old workers, and is otherwise initialized again.
-          Scalars, such as a step counter, need not be equal: they are averaged.
-        - The state of `optax.contrib.schedule_free` is initialized again even if it was
-          equal on all old workers. So are the states that this library keeps for
+        - Each optax transformation keeps its state if the arrays of that state, such as
+          Adam's moments, were equal on all old workers. If one array differed, the
+          whole state of that transformation is initialized again. Scalars, such as a
+          step counter, are exempt from this comparison: they are averaged.
+        - Two kinds of states are always initialized again: that of
+          `optax.contrib.schedule_free`, and those that this library keeps for
           communication, such as the residuals of error feedback. A warning names the
           states that are initialized again.
-        - An array outside the parameters and optimizer states is kept if it was equal
-          on all old workers. If it differed, a floating-point array is averaged, and an
-          integer or boolean array is converted by the function `integers`. PRNG keys
-          that differed are replaced by a new key for each worker. This holds for keys
-          from both `jax.random.key` and `jax.random.PRNGKey`.
+        - The state may also hold arrays that belong neither to the parameters nor to an
+          optimizer, such as batch statistics. Such an array is kept if it was equal on
+          all old workers. Floating-point arrays that differed are averaged. Integer and
+          Boolean arrays that differed are converted by the function that you pass as
+          `integers`. PRNG keys that differed are replaced by a new key for each worker.
+          This holds for keys from both `jax.random.key` and `jax.random.PRNGKey`.
 
         The arguments `init`, `parts`, and `integers` are used only for this conversion.
 
@@ -277,18 +285,19 @@ class Checkpoints:
           *like: The initial state of the current workers, as trees like those that
             were passed to `save`.
           init: The optimizer's `init` function. It is called with one worker's
-            parameters, for each optimizer in the state. You do not need `init` for an
-            nnx optimizer, or if the only tree is a train state that holds its `tx`.
+            parameters, for each optimizer in the state. You can omit `init` if you use
+            an nnx optimizer, or if `like` is a single train state with the field `tx`.
           parts: Tells `restore` where the parameters and their optimizer state are. It
             is a function that takes the state, and returns the pair
             `(params, opt_state)` or `(model, optimizer)`. With several optimizers,
             return a list of such pairs. The function must only select subtrees, without
-            computing anything, because it gets placeholders instead of the arrays. If
-            the state has one optimizer, you can omit `parts` in each of these three
-            cases: the first two trees are such a pair; the only tree has the fields
-            `params` and `opt_state`; or an nnx optimizer is stored beside an nnx module
-            named `model`. If you omit `parts`, `restore` also finds parameters that are
-            nested in a dictionary of Flax variables, as `params["params"]`.
+            computing anything, because it gets placeholders instead of the arrays. With
+            one optimizer, you can usually omit `parts`. `restore` recognizes the calls
+            `restore(params, opt_state, ...)` and `restore(model, optimizer, ...)`, and
+            a single train state with the fields `params` and `opt_state`. Here,
+            `params` may also be a dictionary of Flax variables, with the parameters
+            under the key `"params"`. `restore` also recognizes a dictionary or object
+            that holds an nnx optimizer, and holds the nnx model under the name `model`.
           integers: A function `(path, old)` that converts an integer array that
             differed between the old workers, such as a count of tokens. `path` is a
             string that locates the array in the state, and `old` is a NumPy array

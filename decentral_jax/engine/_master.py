@@ -53,8 +53,8 @@ class Run(NamedTuple):
     # The replacements of failed workers. Each is a pair: the worker's index, and the
     # number of gradients that the master had applied before the replacement.
     replaced: list[tuple[int, int]]
-    # Duration of training. It excludes the start, in which the workers load their first
-    # batches and the programs are compiled.
+    # Duration of training. It excludes the setup: loading each worker's first batch,
+    # and compiling the gradient function and the master's update.
     seconds: float
     gradients_per_second: float  # K divided by `seconds`.
     master_seconds: float  # The part of `seconds` that the master spent on updates.

@@ -68,40 +68,45 @@ def run(
 
     .. math:: x_{k+1} = x_k + \mathrm{optimizer}\bigl(g_{w_k}(x_{k - \tau_k})\bigr).
 
-    The worker computed this gradient at :math:`x_{k - \tau_k}`, the parameters that it
-    received last. Since then, the master has made :math:`\tau_k` updates. This number
-    is the *staleness* of the gradient. After the update, the master sends the new
-    parameters :math:`x_{k+1}` to that worker only. In the result, `Run.trace` records
-    :math:`w_k` and :math:`\tau_k` for each tick.
+    Here, :math:`\tau_k` is the number of updates that the master has made since it last
+    sent parameters to this worker. This number is the *staleness* of the gradient. The
+    worker has thus computed the gradient from the older parameters
+    :math:`x_{k - \tau_k}`. After the update, the master sends the new parameters
+    :math:`x_{k+1}` to that worker only. In the result, `Run.trace` records :math:`w_k`
+    and :math:`\tau_k` for each tick.
 
     A worker that raises an exception is replaced: a new worker receives the current
-    parameters, and continues with the failed worker's next batch. The master refuses to
-    apply a gradient that contains NaN or infinity. Each replaced worker and each
-    refused gradient is logged as a warning, and counted in the result.
+    parameters, and continues with the first batch that the failed worker had not yet
+    loaded. The master refuses to apply a gradient that contains NaN or infinity. Each
+    replaced worker and each refused gradient is logged as a warning, and counted in the
+    result.
 
     A model may have variables that no gradient trains, such as the batch statistics of
     BatchNorm. These variables are the *model state* :math:`s_k`, which the master sends
     to the workers together with the parameters. Along with its gradient, a worker
-    returns an updated model state :math:`s'_k`. With n workers, the master gives this
-    updated state the weight 1/n:
+    returns an updated model state :math:`s'_k`. With n workers, the master's new state
+    is a weighted average, in which the returned state has the weight 1/n:
 
     .. math:: s_{k+1} = (1 - \tfrac{1}{n}) s_k + \tfrac{1}{n} s'_k.
 
     With `synchronous=True`, the new model state is instead the mean of the states that
-    the workers return. With or without `synchronous=True`, batch statistics adapt more
-    slowly than with one worker: they need roughly n to 2n times as many gradients. If a
+    the workers return. In both modes, the running averages of BatchNorm adapt more
+    slowly than with one worker. To adapt equally far, they need about n times as many
+    batches with `synchronous=True`, and up to about 2n times as many without it. If a
     run is short and has many workers, use a smaller momentum for BatchNorm.
 
     Only floating-point values of the model state are averaged. The master copies the
-    other values, such as counters and PRNG keys, from a single worker that contributed
-    to the update. To give each worker different random numbers for dropout, put a PRNG
-    key in each batch.
+    other values, such as counters and PRNG keys, from the worker that sent the
+    gradient. If an update averages several gradients, it copies them from the sender
+    with the highest index. To give each worker different random numbers for dropout,
+    put a PRNG key in each batch.
 
     Args:
       gradient: A function that takes the parameters and a batch, and returns the
         gradient, such as `jax.grad(loss_fn)`. `run` compiles it with `jax.jit`.
-      params: Initial parameters, a pytree of floating-point arrays. The master keeps
-        its copy in at least float32, but the workers receive the original dtypes.
+      params: Initial parameters, a pytree of floating-point arrays. The master stores
+        half-precision arrays as float32, and converts them back before it sends them to
+        the workers.
       batches: A function that takes a worker's index, and returns an iterator over that
         worker's batches. Each batch is a pytree of arrays. When a worker's iterator
         ends, the other workers continue without that worker. A batch with a new shape
@@ -125,9 +130,10 @@ def run(
         has batches left, and applies the mean of these gradients. The last update
         averages only as many gradients as are needed to reach `num_gradients`.
       max_staleness: Upper bound on the staleness :math:`\tau_k`, or None for no bound.
-        Unless you pass `synchronous=True`, it must be at least `num_workers - 1`. To
-        keep a slow worker's gradient within the bound, the master may wait for that
-        gradient before it applies those of faster workers.
+        In asynchronous training, the bound must be at least `num_workers - 1`, because
+        the last of n gradients that are computed in parallel already has this
+        staleness. The master may hold back the gradients of fast workers, so that a
+        slow worker's gradient does not become too stale.
       devices: Devices to which the workers are assigned in round-robin order, unless
         you pass `actors`. The default is all devices of this process. The master uses
         the first device.
@@ -140,7 +146,8 @@ def run(
       timeout: Maximum number of seconds that the master waits without hearing from any
         worker. This limit also applies while the workers load their first batches, and
         while actors start and compile. At the end of the run, the master waits at most
-        this long for threads that are still computing.
+        this long for worker threads that are still computing. If any remain, it logs a
+        warning and returns.
       max_failures: Maximum total number of times that a failed worker is replaced. One
         more failure ends the run with an error.
       max_refused: Maximum number of non-finite gradients in a row that the master
@@ -151,19 +158,23 @@ def run(
       checkpoints: Folder in which to save checkpoints. If the folder already holds a
         complete checkpoint, the run resumes, and the saved values replace `params`,
         `model_state`, and `opt_state`. Each worker then skips the batches that it has
-        already used, so `batches` must return the same batches as before. The returned
-        `Run` also covers the training before the checkpoint. With one worker on a CPU,
-        a resumed run ends with the same parameters as an uninterrupted run, bit for
-        bit. The same holds for several workers with `synchronous=True`, if
-        `num_gradients` is a multiple of `num_workers` and no worker runs out of
-        batches. To extend a finished run, pass a larger `num_gradients`.
-      checkpoint_every: A checkpoint is saved whenever the number of applied gradients
-        reaches or passes a multiple of this value, and after the last gradient.
+        already used, so `batches` must return the same batches as before. The records
+        in the returned `Run`, such as `metrics` and `seconds`, include the training
+        before the checkpoint. With one worker on a CPU, a resumed run ends with the
+        same parameters as an uninterrupted run, bit for bit. So does a run on a CPU
+        with `synchronous=True`, provided that every update includes a gradient from
+        every worker. To extend a finished run, pass a larger `num_gradients`.
+      checkpoint_every: Number of applied gradients between two checkpoints. A
+        synchronous update applies several gradients, so it can skip over a multiple of
+        this number. The checkpoint is then saved right after that update. A last
+        checkpoint is saved at the end of the run.
 
     Raises:
-      ValueError: For example, if JAX cannot trace `gradient` with a worker's first
-        batch, if `opt_state` or the checkpoint does not fit this run, or if the batches
-        of all workers end before `num_gradients` gradients have been applied.
+      ValueError: If an argument does not fit this run. For example, JAX may fail to
+        trace `gradient` with a worker's first batch, or `opt_state` or the checkpoint
+        may belong to another model.
+      ValueError: If all workers run out of batches before `num_gradients` gradients
+        have been applied.
       RuntimeError: If a worker fails after `max_failures` replacements, or if writing a
         checkpoint fails in the background.
       FloatingPointError: If more than `max_refused` gradients in a row are not finite.

@@ -41,49 +41,51 @@ class Peer:
     In each step, peer :math:`i` offers its model :math:`x_i` to its neighbors, and asks
     them for their models. While the models travel, your program computes the
     optimizer's update :math:`u_i`. The peer then averages its model with the models
-    that have arrived, and your program adds the update:
+    that have arrived, and your program adds the update to this average:
 
     .. math:: x_i \leftarrow x_i + \sum_{j \in A} W_{ij} (x_j - x_i) + u_i.
 
     Here, :math:`W` is the mixing matrix of the `topology`, and :math:`A` is the set of
-    neighbors whose models have arrived in time and are finite. If every peer uses all
-    its neighbors' models of the same step, this is the equation of `dj.d_psgd`, and
-    averaging leaves the mean of all peers' models unchanged. Otherwise, averaging may
-    shift that mean.
+    neighbors whose models have arrived in time and are finite. Suppose that in every
+    step, each peer uses the current models of all its neighbors. The equation is then
+    that of `dj.d_psgd`, and averaging leaves the mean of all peers' models unchanged.
+    If a model is missing or out of date, averaging may shift that mean.
 
-    In each step, your program calls `start` to offer the model, and then calls `mixed`
-    on the result to get the average. After the last step, it calls `finish` to get the
-    mean of the peers' models.
+    In each step, your program calls `pending = peer.start(params)` to offer the model,
+    and later `pending.mixed()` to get the average. After the last step, it calls
+    `finish` to get the mean of the peers' models.
 
     If a peer's process ends, the other peers continue without it. If a peer starts or
-    restarts while its neighbors are training, it copies the model and the step number
-    from one of them, normally the one that has taken the most steps. The same can
-    happen if a peer was paused or disconnected for so long that its neighbors have
-    continued without it.
+    restarts while its neighbors are training, it copies one neighbor's model and step
+    number. It normally chooses the neighbor that has taken the most steps. A running
+    peer can also catch up in this way, if its neighbors have continued without it while
+    it was paused or disconnected.
 
-    With a `compressor` :math:`C`, peers normally send compressed differences instead of
-    whole models, as in `dj.compressed_gossip`. Peer :math:`i` and its neighbors then
-    each store an approximation :math:`\hat x_i` of the model :math:`x_i`. In each step,
-    the peer sends its neighbors a compressed correction, which they add to
-    :math:`\hat x_i`. The averaging uses these approximations:
+    With a `compressor` :math:`C`, peers send fewer bytes, as in `dj.compressed_gossip`.
+    Peer :math:`i` and its neighbors each store an approximation :math:`\hat x_i` of the
+    model :math:`x_i`. In each step, the peer compresses the difference between its
+    model and this approximation. It sends the result to its neighbors, and they and the
+    peer add it to :math:`\hat x_i`. The averaging uses these approximations:
 
     .. math::
        \hat x_i \leftarrow \hat x_i + C(x_i - \hat x_i), \qquad
        x_i \leftarrow x_i + \sum_{j \in A} W_{ij} (\hat x_j - \hat x_i) + u_i.
 
     The part that the compressor leaves out is not lost: it remains in the difference
-    :math:`x_i - \hat x_i`, and is sent in later steps.
+    :math:`x_i - \hat x_i`, and is sent in later steps. A whole model is sent only as an
+    exception, for example to a peer that has restarted.
 
     With an `outer` optimizer, your program takes several local steps before each
     exchange, as in DiLoCo. Let :math:`z_i` be the model from which these steps begin.
     The peer averages the result of its local steps with the neighbors' results, which
-    gives :math:`\bar x_i`. The outer optimizer then moves :math:`z_i` toward this
-    average, and the next local steps begin from the new :math:`z_i`:
+    gives :math:`\bar x_i`. The outer optimizer then updates :math:`z_i`, with
+    :math:`z_i - \bar x_i` as its gradient. The next local steps begin from the new
+    :math:`z_i`:
 
     .. math:: z_i \leftarrow z_i + \mathrm{outer}(z_i - \bar x_i), \qquad x_i = z_i.
 
-    If a peer copies the model of a neighbor with the same `outer`, it gets both
-    :math:`z` and the outer optimizer's state from that neighbor.
+    A peer that copies a neighbor's model gets that neighbor's :math:`z` and the state
+    of its outer optimizer, provided that both peers use the same outer optimizer.
 
     If the environment variable `DECENTRAL_JAX_KEY` holds a secret key, the peer
     encrypts its messages, and answers only peers that have the same key. The command
@@ -101,45 +103,48 @@ class Peer:
       addresses: Host and port of each peer, such as "127.0.0.1:7000". The default is
         the comma-separated list in the environment variable `DECENTRAL_JAX_PEERS`.
       bind: Host and port to listen on, if they differ from the address at which other
-        peers reach this peer. With `join`, you can pass an empty string, so that the
-        peer opens no port and only makes outgoing connections.
+        peers reach this peer. If you use `join`, you can pass `bind=""`. The peer then
+        opens no port, and only makes outgoing connections.
       staleness: Number of steps by which a neighbor's model may be out of date. With 0,
         the peer waits for its neighbors' models of the current step, subject to
-        `timeout`. With None, the peer does not wait for new models, and uses the last
-        one that has arrived from each connected neighbor.
-      timeout: Seconds to wait for a neighbor that is connected, but sends no model. The
-        time for transferring a model does not count. If this peer's own step took
-        longer than `timeout`, the duration of that step becomes the limit instead. The
-        duration is measured from `start` to `mixed`, or with `outer`, from the previous
-        exchange to `mixed`. After a timeout, the peer takes its steps without waiting
-        for that neighbor, until it hears from the neighbor again.
+        `timeout`. With None, the peer does not wait for new models. From each connected
+        neighbor, it uses the latest model that has arrived.
+      timeout: Seconds to wait for a neighbor that is connected, but sends no model. A
+        slow transfer does not cause a timeout, as long as data keeps arriving. If this
+        peer needed more than `timeout` seconds to compute the current step, it waits
+        that long instead, because its neighbors may be just as slow. With `outer`, all
+        local steps since the previous exchange count as one step here. After a timeout,
+        the peer takes its steps without waiting for that neighbor, until it hears from
+        the neighbor again.
       meet: Maximum number of seconds that the constructor waits for all neighbors to
         connect.
       record: Folder in which the peer logs whose models it has used in each step.
         `load_trace` reads these logs. Use a new folder for each run.
       compressor: A `dj.compression.Codec`, such as `top_k` or `sign`, or None to send
-        whole models. With strong compression, use a topology that gives the neighbors
-        less weight, such as `ring(8).lazy(0.3)`.
+        whole models. Strong compression, such as `top_k(ratio=50)`, can make training
+        unstable. To counter this, scale down the neighbors' weights in the topology, as
+        in `ring(8).lazy(0.3)`.
       join: Address of a running peer that this peer can reach, or a list of such
         addresses. Pass it instead of `topology`, `index`, and `addresses`. The peers
         then find each other, and may join or leave at any time. They average their
         models in pairs, which are drawn at random in each step. `join` requires a key
-        in `DECENTRAL_JAX_KEY`. For the first peer of a run, pass that peer's own
-        address. Without `bind`, a peer listens on the same port as the address in
-        `join`, or on another port if that one is taken.
+        in `DECENTRAL_JAX_KEY`. The first peer of a run passes its own address as
+        `join`. Without `bind`, a peer tries to listen on a port number that appears in
+        `join`, and picks a free port if that fails.
       outer: The outer optimizer, such as `optax.sgd(0.7, momentum=0.6, nesterov=True)`.
-        With None, the peer takes no outer step, and continues from the average. If the
-        outer optimizer has momentum and you pass a `compressor`, give the neighbors
-        less weight, with a topology such as `ring(8).lazy(0.3)`.
+        With None, the peer takes no outer step, and continues from the average. Outer
+        momentum combined with a `compressor` can give poor models. For this
+        combination, scale down the neighbors' weights in the topology, as in
+        `ring(8).lazy(0.3)`.
       radius: Limits the harm that a neighbor with a bad model can do. Before averaging,
         the peer clips the difference between each neighbor's model and its own, so that
         the norm of the difference is at most `radius`. `dj.clipped_gossip` clips in the
         same way. Nothing is clipped when the peer copies a neighbor's model.
       announce: Host and port at which other peers can reach this peer; only for use
-        with `join`. If a router forwards one of its public ports to a different port of
-        this machine, pass the router's host and port here, and pass this machine's host
-        and port as `bind`. By default, the peer learns its public address from the
-        other peers.
+        with `join`. For example, suppose that a router forwards its port 9000 to port
+        7000 of this machine. Then pass `announce="<public IP>:9000"` and
+        `bind="<local IP>:7000"`. By default, the peer learns its public address from
+        the other peers.
 
     Attributes:
       index: Index of this peer. With `join`, the index is a random number, and a peer
@@ -150,23 +155,25 @@ class Peer:
       params: The model from which to start training. It is the `params` that you
         passed, unless the constructor has copied a neighbor's model.
       step: The current step number. Each call of `start` adds 1. When the peer copies a
-        neighbor's model, the number jumps to that neighbor's step. If `step` is 0 after
-        a restart, you can continue from a checkpoint: assign the saved step before you
-        first call `start`.
+        neighbor's model, the number jumps to that neighbor's step. If a restarted peer
+        has found no model to copy, `step` is 0. You can then continue from a
+        checkpoint: set `peer.step` to the saved step, and pass the saved model to your
+        first call of `start`.
       metrics: A dictionary into which you can put numbers, such as the loss. The
         monitoring command `python -m decentral_jax.peers` shows them.
       trace: The last 100,000 `Heard` entries, which say whose models the peer used in
         each step.
       ignored: Set of the indices of neighbors that this peer does not average with. For
-        example, `peer.ignored.add(3)` excludes peer 3. Other peers may still average
-        with peer 3, and its model may still count in the final mean, which the method
-        `finish` returns.
+        example, `peer.ignored.add(3)` excludes peer 3. This does not stop other peers
+        from averaging with peer 3. Through them, its model can also enter the final
+        mean that this peer gets from `finish`.
 
     Raises:
       ImportError: If pyzmq is not installed. The extra `peers` installs it.
-      ValueError: If `index` or `addresses` does not fit the topology. Also if the
+      ValueError: If `index` or `addresses` does not fit the topology, or if the
         constructor finds a neighbor with a different model structure, topology, or
-        compressor. Also if you combine `join` with `topology`, `index`, `addresses`,
+        compressor.
+      ValueError: If you combine `join` with `topology`, `index`, `addresses`,
         `compressor`, or a `staleness` other than 0.
 
     Example:
@@ -266,13 +273,15 @@ class Peer:
 
     @property
     def outer_state(self) -> OuterState | None:
-        """What you must save to resume the outer optimizer, or None without `outer`.
+        """The state to save so that you can resume the outer optimizer later.
 
-        It is a pair: the model from which the local steps begin, in at least float32,
-        and the state of the outer optimizer. After an exchange, save this pair together
-        with `Peer.step`. To resume, assign `outer_state` and `step` before the first
-        local step. Then cast the model in the pair to the dtypes of `params`, and train
-        from it. Do not donate the arrays of this pair to a jitted function.
+        It is None if you did not pass `outer`. Otherwise, it is a pair
+        `(z, opt_state)`. `z` is the model from which the local steps begin, with
+        half-precision arrays stored as float32. `opt_state` is the state of the outer
+        optimizer. After an exchange, save this pair together with `Peer.step`. To
+        resume, assign `outer_state` and `step` before the first local step. Then train
+        from a copy of `z` that has the original dtypes of your parameters. Do not
+        donate the arrays of this pair to a jitted function.
         """
         return self._outer and self._outer.state
 
@@ -294,14 +303,15 @@ class Peer:
         program computes. To get the averaged model, call `mixed` on the result.
 
         `weight` says how much this peer's model counts, relative to the other peers'
-        models. Repeated exchanges move all peers toward the weighted mean of their
-        models. For example, pass the number of local steps as `weight`, so that faster
-        peers count more.
+        models. Repeated exchanges move all peers toward a mean in which each model
+        counts in proportion to its `weight`. For example, pass the number of local
+        steps as `weight`, so that faster peers count more. `finish` ignores these
+        weights. If you passed `record` to `Peer`, `weight` must be 1.
 
         Raises:
-          RuntimeError: If `python -m decentral_jax.launch` has restarted this peer too
-            late: other peers have finished, and this peer has neither a neighbor's
-            model nor a checkpoint to continue from.
+          RuntimeError: If `python -m decentral_jax.launch` has restarted this peer
+            after another peer has finished, and `step` is still 0. This peer then has
+            neither a neighbor's model nor a checkpoint to continue from.
         """
         weight = float(check_interval("weight", weight, 0, 2.0**63, "neither"))
         if weight != 1 and self._record is not None:
@@ -342,15 +352,16 @@ class Peer:
         """Returns the mean of the peers' models, which is the result of training.
 
         Call this method in every peer, after the last step. It waits for each neighbor,
-        until that neighbor calls `finish` too or disconnects. Peers that stay connected
-        to each other normally get the same result, bit for bit. In the mean, the models
-        count equally, and are neither compressed nor clipped. Models with NaN or
-        infinity are left out.
+        until that neighbor calls `finish` too or disconnects. Normally, all connected
+        peers get the same result, bit for bit. The results can differ if, for example,
+        a connection fails during this call. In the mean, the models count equally, and
+        are neither compressed nor clipped. Models with NaN or infinity are left out.
 
-        To compute the mean, peers pass on each other's models. If a peer fails during
-        `finish`, the mean can therefore also lack the models that the failed peer was
-        passing on. If the mean lacks any model, a warning is logged. With `join`, peers
-        that have left before this call cause no warning.
+        To compute the mean, peers relay each other's models from neighbor to neighbor.
+        If a peer fails during `finish`, the mean can therefore lack that peer's model,
+        and also the models that it should have relayed. If the mean lacks any model, a
+        warning is logged. With `join`, peers that have left before this call cause no
+        warning.
         """
         self._check_open()
         own, is_sound = self._models.pack(params)
@@ -401,8 +412,8 @@ class Peer:
 
         Neighbors may still need the last model that this peer has offered. This method
         first waits up to `timeout` seconds for them to receive that model. With
-        `timeout=None`, there is no overall limit, but the `timeout` that you passed to
-        `Peer` still applies to a neighbor that does not respond.
+        `timeout=None`, it waits as long as the transfers make progress. It still gives
+        up on a silent neighbor, after the time that you set with `Peer(timeout=...)`.
         """
         with self._transport.protocol() as protocol:
             protocol.ignored = frozenset(self.ignored)
@@ -599,14 +610,15 @@ class Pending:
     def mixed(self, timeout: float | None = None) -> optax.Params:
         """Returns the weighted average of this peer's model and the received models.
 
-        If neighbors' models are still missing, this method can wait for them, for up to
-        `timeout` seconds. With `timeout=None`, there is no overall limit, but the
-        `timeout` that you passed to `Peer` still applies to a neighbor that sends
-        nothing.
+        The argument `staleness` of `Peer` decides which models this method waits for.
+        The method waits at most `timeout` seconds. With `timeout=None`, it waits as
+        long as the transfers make progress. It still gives up on a silent neighbor,
+        after the time that you set with `Peer(timeout=...)`.
 
         If you passed `outer` to `Peer`, the result is the model after the outer step.
-        If this peer has fallen behind its neighbors, the result can be a copy of a
-        neighbor's model instead. Calling this method again returns the same result.
+        With or without `outer`, the result can instead be a copy of a neighbor's model.
+        This happens if the neighbors have continued without this peer, so that it must
+        catch up. Calling this method again returns the same result.
         """
         if self._finish is not None:
             self._result = self._finish(timeout)

@@ -42,17 +42,17 @@ class Heard(_Fields):
         neighbor to the step of that neighbor's model.
       seconds: Time at the end of the step. `Peer` takes it from `time.time`.
       joined: True if the peer copied a neighbor's model instead of taking a training
-        step, for example because the peer started late. The peer then continues at
-        `step`, and that neighbor is the only key of `steps`.
-      caught_up: True if the peer had fallen behind or been disconnected, and so added
-        its update to a neighbor's model instead of its own model. That neighbor is then
-        the only key of `steps`. With an outer optimizer, the peer only copies the
-        neighbor's model, and `joined` is also True.
-      processes: Maps the index of this peer, and of each neighbor in `steps`, to a
-        number that identifies the peer's process. After a peer restarts or copies a
-        neighbor's model, it may repeat a step, and so have two models for that step.
-        Such a peer gets a new process number, so that the log can tell the two models
-        apart.
+        step, for example because the peer started late. The attribute `step` is then
+        the step from which the peer continues. The dictionary `steps` has only one
+        entry, for the copied model.
+      caught_up: True if the peer replaced its model with a neighbor's, because it had
+        fallen behind or been disconnected. `steps` then has only one entry, for the
+        copied model. Without an outer optimizer, the peer still adds its own update to
+        the copy. With an outer optimizer, it adds no update, so `joined` is also True.
+      processes: A dictionary from peer indices to ID numbers, for this peer and for
+        each neighbor in `steps`. After a peer restarts or copies a neighbor's model, it
+        may repeat a step, and so have two models for that step. Such a peer takes a new
+        ID, so that the log can tell the two models apart.
     """
 
     __slots__ = ()

@@ -34,12 +34,14 @@ from decentral_jax.topology import AnyTopology
 class ReplayState(NamedTuple):
     """State of `replay`."""
 
-    count: jax.typing.ArrayLike  # shape=(), dtype=int32: calls of `update` so far
-    # This worker's last models, which other workers may still need. With `compressor`,
-    # they are the approximations that its neighbors see. Each leaf has the shape
-    # [D, ...], where D is the number of stored models. `Trace.numbers` gives each model
-    # a number t, which is normally its step. Model t is in row t % D. With `outer`,
-    # this field is a pair: the last models, and the last values of `Peer.outer_state`.
+    count: jax.typing.ArrayLike  # Number of `update` calls so far, an int32 scalar.
+    # This worker's most recent models, which other workers may still need. If you
+    # passed a `compressor` to `replay`, they are the approximate copies that the
+    # worker's neighbors hold. Each leaf has the shape [D, ...], where D is the number
+    # of stored models. The model with the serial number t in `Trace.numbers` is in row
+    # t % D. If you passed `outer`, this field is a pair. The first entry holds the
+    # models, and the second holds the state of the outer step for each model; see
+    # `Peer.outer_state`.
     recent: optax.Params
     # State of `optimizer`. With `outer` or `compressor`, this field is a dictionary
     # that also holds the state for the outer step or for the compression.
@@ -71,27 +73,29 @@ def replay(
     r"""Repeats a run of peers in one program, in which each worker acts as one peer.
 
     The `trace` of the run says which models each peer used in each of its steps. These
-    models may have been out of date, so we write :math:`x_j(t_j)` for the model that
-    neighbor :math:`j` had at its step :math:`t_j`. Worker :math:`i` averages its model
-    :math:`x_i` with these models, and adds its own update :math:`u_i`:
+    models may have been out of date. Let :math:`x_j(t_j)` be the model that peer
+    :math:`i` used from neighbor :math:`j`, where :math:`t_j` is the step in which the
+    neighbor offered it. Worker :math:`i` averages its model :math:`x_i` with these
+    models, and adds its own update :math:`u_i`:
 
     .. math:: x_i \leftarrow x_i + \sum_{j \in A} W_{ij} (x_j(t_j) - x_i) + u_i.
 
     Here, :math:`W` is the mixing matrix, and :math:`A` is the set of neighbors whose
     models the peer used.
 
-    The trace divides the run into *rounds*, in each of which a peer finishes at most
-    one step. Without `outer`, each call of `update` replays one round. In round `k`,
-    give worker `i` the batch that its peer used in the step `trace.steps[k, i]`. A slow
-    peer's step can last several rounds. The worker for that peer then computes
-    gradients in each of these rounds, but uses the gradients of only one round. If a
-    peer restarted and copied a neighbor's model, its worker copies that model too, and
-    initializes its optimizer state again. After the last round of the trace, the models
-    no longer change.
+    The trace groups the steps of all peers into *rounds*. A round contains at most one
+    finished step of each peer. Without `outer`, each call of `update` replays one
+    round. In round `k`, give worker `i` the batch that peer `i` used in the step
+    `trace.steps[k, i]`. A slow peer's step can last several rounds. All workers run the
+    same program, so the worker for that peer computes gradients in each of these
+    rounds. It uses only the gradients of the last round, or of the first round if you
+    pass `outer`. If a peer restarted and copied a neighbor's model, its worker copies
+    that model too, and initializes its optimizer state again. After the last round of
+    the trace, the models no longer change.
 
-    A replay is meant for studying a run, not for efficient training. Each worker stores
-    as many of its past models as the trace requires, and sends at least one whole model
-    to every other worker in each round.
+    A replay is meant for studying a run, not for efficient training. Each worker keeps
+    its past models for as many steps as the largest staleness in the trace. It also
+    sends at least one whole model to every other worker in each round.
 
     Args:
       optimizer: The optimizer with which the peers computed their updates.

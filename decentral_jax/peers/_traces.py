@@ -45,9 +45,9 @@ class Trace:
     """Says whose models each peer used in each step of a run.
 
     Which models a peer uses depends on timing, so `replay` needs a trace to repeat the
-    run. The trace divides the run into *rounds*. In each round, a peer finishes at most
-    one step, and uses only models that existed before that round. A replay can
-    therefore compute all steps of a round at the same time.
+    run. The trace divides the run into *rounds*. A round contains at most one finished
+    step of each peer. These steps use only models that existed before that round. A
+    replay can therefore compute all steps of a round at the same time.
 
     In the shapes below, K is the number of rounds, and n is the number of peers.
 
@@ -56,20 +56,22 @@ class Trace:
         choose the batches of a replay.
       ends: Whether the peer finishes that step in this round, `[K, n]`.
       used: Which models the peers used, `[K, n, n]`. If peer `i` used a model from peer
-        `j` in round `k`, the entry `[k, i, j]` is the number of that model; see
-        `numbers`. Otherwise, the entry is -1. Because this array can be large, it is
-        computed when it is first needed.
-      joins: Whether the peer copied a neighbor's model instead of taking a step,
-        `[K, n]`.
-      catches_up: Whether the peer had fallen behind, and so continued from a neighbor's
-        model instead of its own, `[K, n]`.
+        `j` in round `k`, the entry `[k, i, j]` is the serial number of that model,
+        normally the step in which peer `j` offered it; see `numbers`. Otherwise, the
+        entry is -1. Because this array can be large, it is computed when it is first
+        needed.
+      joins: Whether the peer copied a neighbor's model instead of taking a step, for
+        example because it started late. The shape is `[K, n]`.
+      catches_up: Whether a running peer had fallen behind, and so replaced its model
+        with a neighbor's. Without an outer optimizer, such a peer still applies its own
+        update, so `joins` is False. The shape is `[K, n]`.
       seconds: Time at which the peer finished the step, `[K, n]`. In a real run, it is
         the peer's `time.time()`. It is NaN in rounds in which the peer finishes no
         step.
-      numbers: The number that identifies each peer's current model, `[K, n]`. It
-        normally equals the step, but it never decreases. If the peer goes back to an
-        earlier step, for example after a restart, the number keeps growing. None means
-        that the numbers equal `steps`.
+      numbers: The serial number of each peer's current model, `[K, n]`. It normally
+        equals the step, but it never decreases. A peer can go back to an earlier step
+        when it copies a neighbor's model. The serial number then still increases by 1.
+        None means that the numbers equal `steps`.
       peers: For a real run with `Peer(join=...)`, the `Peer.index` of each peer, and
         otherwise None. In such a run, a peer that restarts gets a new index, and so
         counts as a new peer.
@@ -258,15 +260,16 @@ def load_trace(folder: str | os.PathLike) -> Trace:
 
     The folder must have one file per peer, so first collect the files from all
     machines. A file may lack the last steps of its peer, for example because a disk was
-    full. If other peers used models that resulted from those steps, the trace ends
-    early, and a warning is logged.
+    full. If steps of other peers depend on the missing steps, the trace leaves them out
+    too, and a warning is logged.
 
     Raises:
       FileNotFoundError: If the folder has no records.
       ValueError: If a file cannot be read, for example because it is too large, or has
-        a newer format than this release knows. Also if the files contain no usable
-        step. Also if the peers used a `topology`, and the files are not named
-        `0.jsonl`, `1.jsonl`, and so on, without a gap.
+        a newer format than this release knows. The error is also raised if the files
+        contain no usable step.
+      ValueError: If the file names are not consecutive: `0.jsonl`, `1.jsonl`, and so
+        on. This does not apply to peers that used `join`, whose indices are random.
 
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp, tempfile

@@ -57,15 +57,19 @@ def initialize(timeout: float | None = None, **options: Any) -> None:
 
     After this call, the processes monitor each other. If one process raises an uncaught
     exception or is killed, those that are still running exit within seconds. They print
-    which process failed, unless a launcher stops them first. The job also ends if a
-    process waits too long in a call of `Workers.gather`, or of a function compiled with
-    `Workers.spmd`. The process waits up to `timeout` seconds for each other process to
-    make the same call. For a process that has already finished its program, it waits at
-    most 30 seconds.
+    which process failed, unless the program that started them, such as `mpirun`, stops
+    them first.
+
+    All processes must call `Workers.gather` together, and likewise the functions that
+    `Workers.spmd` returns. If one process waits in such a call, and another does not
+    make the call within `timeout` seconds, the job ends. If the missing process has
+    already reached the end of its script, the job ends after at most 30 seconds of
+    waiting.
 
     To connect the processes, this function calls `jax.distributed.initialize`, which
-    installs JAX's own handler for the signal SIGTERM. When called from the main thread,
-    `dj.initialize` then restores the earlier handler. Without JAX's handler,
+    installs JAX's own handler for the signal SIGTERM. If you call `dj.initialize` from
+    the main thread, it removes JAX's handler again, so that SIGTERM has the same effect
+    as before the call. As a result,
     `jax.experimental.multihost_utils.reached_preemption_sync_point` does not notice
     SIGTERM. To save a checkpoint on SIGTERM, set a handler of your own.
 
@@ -83,12 +87,13 @@ def initialize(timeout: float | None = None, **options: Any) -> None:
       TimeoutError: If another process does not connect within `timeout`.
       ConnectionError: If a job on CPUs finds that two of its processes cannot connect
         to each other, for example because they are behind different routers. A job on
-        GPUs logs a warning instead of raising this error, because the GPUs may have a
-        separate network that does connect them.
-      RuntimeError: If `jax.distributed` is already initialized, for example by an
-        earlier call in a job with several processes. In a job with several processes,
-        this error is also raised if JAX has already started. JAX starts, for example,
-        when you create an array or open a logger such as `dj.metrics.JSONLines`.
+        GPUs logs a warning instead of raising this error, because the GPUs may
+        communicate over a separate network.
+      RuntimeError: If `jax.distributed` is already initialized, for example because an
+        earlier call of `dj.initialize` has connected the processes. In a job with
+        several processes, this error is also raised if JAX has already started. JAX
+        starts, for example, when you create an array or open a logger such as
+        `dj.metrics.JSONLines`.
 
     For an example, see `docs/recipes/train.py`.
     """

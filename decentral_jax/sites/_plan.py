@@ -14,17 +14,17 @@ from decentral_jax.sites._leaves import describe
 class Plan(NamedTuple):
     """The predicted traffic and duration of one round, as `plan` returns them.
 
-    `upload` and `download` are averages over the sites. They count neither the headers
-    of the exchanged files, nor the copies of the model that are described under
-    `snapshot`.
+    `upload` and `download` are averages over the sites. These two numbers leave out the
+    headers of the exchanged files, and the traffic for snapshots (saved copies of the
+    common model).
     """
 
     sites: int
     upload: float  # Bytes that a site uploads per round.
     download: float  # Bytes that a site downloads per round.
-    # Size in bytes of a snapshot, a saved copy of the common model and its momentum.
-    # Normally, one site writes a snapshot every 20 rounds. A new site downloads the
-    # latest snapshot.
+    # Size of a snapshot in bytes. A snapshot holds the common model, and the momentum
+    # with which that model is updated. Normally, one site writes a snapshot every 20
+    # rounds. A new site downloads the latest snapshot.
     snapshot: int
     exchange_seconds: float  # Duration of the slowest site's upload plus its download.
     # Duration of a round with `overlap=True`. It is the time of the round's steps or

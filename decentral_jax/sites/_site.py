@@ -33,19 +33,22 @@ WAIT = 1.0
 class Site:
     """Lets this job train one model with other jobs, through a bucket or a folder.
 
-    Training proceeds in *rounds*, and all rounds together are the *run*. In each round,
-    a site takes some steps alone. The difference between its model after and before
-    these steps is called its *change*. The site uploads this change, compressed to
-    about two bits per parameter. Every site uses the average of the changes to update
-    the *common model*, which all sites share.
+    The joint training of all sites is called the *run*, and the model that they share
+    is the *common model*. The run proceeds in *rounds*. In each round, a site takes
+    some steps alone. The difference between its resulting model and the common model is
+    called its *change*. The site uploads this change, compressed to about two bits per
+    parameter. Every site uses the average of the changes to update the common model.
 
     By default, this exchange of changes runs in the background, while the site keeps
-    training. When the exchange ends, the site continues from the new common model, plus
-    half of the progress that it has made during the exchange.
+    training. The steps that the site takes during the exchange move its parameters
+    further. When the exchange ends, the site adds half of this movement to the new
+    common model, and continues from the sum. It drops the other half, because these
+    steps partly repeat the update that the exchange brings.
 
     Sites may start, leave, and crash at any time, even all at once, because the state
-    of the run is kept in the bucket or folder. The run's initial model is the `params`
-    of one site, normally the first to start.
+    of the run is kept in the bucket or folder. The first site that finishes uploading
+    its `params` sets the run's initial model. The other sites start from the run's
+    model, not from their own `params`.
 
     If `params` is on the devices of several processes, these processes form one site,
     and each of them must make the same calls on its `Site`.
@@ -64,23 +67,25 @@ class Site:
         steps if faster sites end the round first; see `quorum`. All sites must pass the
         same value.
       num_steps: Total number of steps of the run. This argument does not stop your
-        loop. With `outer="adaptive"`, the common model is updated with momentum, which
-        fades out as the run approaches `num_steps`. If `num_steps` is None, the
-        momentum does not fade. All sites must pass the same value.
-      outer: How the average of the changes updates the common model. "adaptive" applies
-        the average with momentum, as `dj.send_less` does. It is meant for sites that
-        train with optimizers such as Adam and Muon. "average" applies the average as it
-        is, and is meant for sites that train with SGD. All sites must pass the same
-        value.
+        loop. With `outer="adaptive"`, the update of the common model includes a
+        momentum term. This term is scaled down toward zero as the run approaches
+        `num_steps`. If `num_steps` is None, the term is never scaled down in this way.
+        All sites must pass the same value.
+      outer: How the average of the changes updates the common model. "adaptive" adds
+        the average and a momentum term to the common model, as `dj.send_less` does. It
+        is meant for sites that train with optimizers such as Adam and Muon. "average"
+        adds only the average, and is meant for sites that train with SGD. All sites
+        must pass the same value.
       overlap: Whether to keep training during an exchange. With False, `sync` waits for
         the exchange to end.
-      quorum: Number of sites that must upload a change before a round can end. Once
-        `quorum` sites have each taken `period` steps, the slower sites upload their
-        changes without taking the round's remaining steps. If fewer than `quorum` sites
-        are running, the run waits for more.
-      grace: Maximum number of seconds that a round waits for further changes, after
-        `quorum` sites have uploaded theirs. Make it longer than the time that the
-        slowest site needs for one step and one whole exchange.
+      quorum: Number of sites that must upload a change before a round can end. As soon
+        as this many sites have completed the round's steps, the slower sites upload the
+        changes that they have so far. If too few sites are running, the run waits for
+        more.
+      grace: Maximum number of seconds that a round waits for further changes, after the
+        required number of sites (`quorum`) have uploaded theirs. Allow enough time for
+        the slowest site to take one step, and to upload and download the changes of one
+        round. Otherwise, that site's change may arrive too late to count.
       poll: Seconds between two checks of the store for new files from other sites.
         During an exchange, a site may check more often.
       name: Name under which this site appears in the store. It may have up to 40
@@ -89,7 +94,8 @@ class Site:
       step: Number of steps that this job has already taken, for example if it has
         restored a checkpoint of its own. `Site.step` starts at this number or at the
         step that the run has reached, whichever is larger. This argument does not
-        affect the model: `Site.params` is always the run's common model.
+        affect the model. If the run already exists, `Site.params` is the run's common
+        model, even if you pass a restored model as `params`.
 
     Attributes:
       name: The site's name, including the random digits.
@@ -100,9 +106,9 @@ class Site:
     Raises:
       TypeError, ValueError: If an argument is invalid, or does not match the settings
         of the run in the store.
-      OSError: If the store refuses a request, or is unavailable for an hour. If the
-        store is already unavailable at the start, the site stops retrying after 30
-        seconds.
+      OSError: If the store refuses a request. If the store is merely unavailable, the
+        site retries for an hour before it raises this error. In the constructor's first
+        check of the store, it retries for only 30 seconds.
 
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp, tempfile
@@ -189,10 +195,11 @@ class Site:
     def params(self) -> PyTree:
         """A copy of the common model, sharded like this site's parameters.
 
-        Start training from this model, before you first call `sync`. Also start from it
-        if you train further after `finish`. During training, use this model only for
-        evaluation, and continue training from the parameters that `sync` returns. If an
-        exchange is under way, reading this property waits for the exchange to end.
+        Use this model as the starting point of your training loop. If you run another
+        loop after `finish`, read this property again for its starting point. Inside the
+        loop, continue from the parameters that `sync` returns, and use this property
+        only for evaluation. If an exchange is under way, reading this property waits
+        for the exchange to end.
         """
         self._wait()
 
@@ -231,28 +238,30 @@ class Site:
         """Counts one step, and starts an exchange if the round's steps are complete.
 
         Call this method after each training step, outside of `jax.jit`. With
-        `overlap=True`, the method waits for an exchange only if that exchange takes
-        longer than `period` steps.
+        `overlap=True`, the exchange runs in the background. The method waits for it to
+        end only if it is still running after another `period` steps.
 
-        A warning is logged if a round has waited for this site's change, but the change
-        did not arrive in time. A warning is also logged if the change is left out of
-        the average for being damaged, not finite, or far larger than the other sites'
-        changes. If the change was not finite or too large, the site also drops the
-        progress that it has made during the exchange.
+        This site's change, the result of its steps in a round, can be left out of the
+        average. A warning is logged if the other sites stopped waiting for the change
+        after `grace` seconds. A warning is also logged if the change is damaged,
+        contains NaN or infinity, or is far larger than the other sites' changes. If the
+        change was too large, or contained NaN or infinity, the site also discards the
+        steps that it has taken during the exchange.
 
         Args:
           params: This site's parameters after the step.
-          weight: Weight of this step, such as its number of tokens. In the average over
-            the sites, each site's change is weighted by the sum of the weights of its
-            steps. In a site of several processes, only the first process's value is
-            used.
+          weight: Weight of this step, such as its number of tokens. The site adds up
+            these weights over the steps of a round. The sum is the weight of its change
+            in the average over the sites. In a site of several processes, only the
+            first process's value is used.
           metrics: A dictionary of numbers to report, such as the loss. For each round,
             the store keeps only the last dictionary that this site has passed.
 
         Returns:
-          The parameters from which to continue training. If an exchange has just ended,
-          they are the new common model, plus half of this site's progress since that
-          exchange began. Otherwise, they are `params` itself.
+          The parameters from which to continue training. In most steps, the result is
+          `params` itself. If an exchange has just ended, the result is the new common
+          model, plus half of what this site's steps have added to its parameters during
+          the exchange; see `Site`.
         """
         self._check_usable(params)
         if np.ndim(weight):
@@ -315,9 +324,10 @@ class Site:
         """Leaves the run, so that the other sites do not wait for this site.
 
         The steps since this site's last upload are lost. If an exchange is under way,
-        this method waits up to `grace` seconds for it. If this site is saving a
-        snapshot of the common model, the method also waits until that is done. A `with`
-        block closes the site at its end, but skips these two waits after an exception.
+        this method waits up to `grace` seconds for it. From time to time, one site
+        saves a copy of the common model in the store. If this site is saving such a
+        copy, the method also waits until that is done. A `with` block closes the site
+        at its end, but skips these two waits after an exception.
         """
         self._close(waits=True)
 

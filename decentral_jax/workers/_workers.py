@@ -62,7 +62,7 @@ class Workers:
     - With fewer devices than workers, each device runs the same number of workers in a
       `jax.vmap`. This is called *folding*. A single device can run all workers.
     - With the argument `inner`, each worker uses a block of several devices. The two
-      rules above then count blocks instead of devices.
+      rules above then apply to these blocks instead of single devices.
 
     Args:
       shape: The number of workers. The default is one worker per device, or one per
@@ -71,10 +71,11 @@ class Workers:
         `{"hub": 4, "worker": 2}` means four groups of two workers, and arrays then have
         two leading worker axes. If there are fewer devices than workers, the outermost
         axis is split over the devices first. In the example, four devices would each
-        run one group. In general, that axis is cut into as many parts as the greatest
-        common divisor of its size and the number of devices. Instead of a number or a
-        mapping, you can pass a `jax.sharding.Mesh`. `axis_name` then says which axes of
-        the mesh are worker axes, and the other axes take the role of `inner`.
+        run one group. In general, the outermost axis is cut into
+        `gcd(its size, number of devices)` parts. If each part has several devices, the
+        next axis is split over them. You can also pass a `jax.sharding.Mesh`.
+        `axis_name` then says which axes of the mesh are worker axes. Along the other
+        axes of the mesh, each worker has several devices; see `inner`.
       devices: The devices to choose from. The default is `jax.devices()`.
       axis_name: Name of the worker axis, if `shape` is a number or a mesh. With a mesh,
         it can also be a tuple of names, with the outermost axis first.
@@ -86,15 +87,15 @@ class Workers:
         additional mesh axes to their sizes, such as `{"fsdp": 2}` for two devices per
         worker. These axes are the *inner axes*. Write the step as if each worker had
         one device: XLA splits the computation according to the shardings of the arrays.
-        If you wrap the algorithm in `dj.sharded`, each device exchanges only its own
-        part of each array.
+        If you wrap the algorithm in `dj.sharded`, each device sends the other workers
+        only its own part of each array.
       explicit: Pass True if the step is written for JAX's Explicit mesh axes, with
         `out_sharding`. A mesh that you pass as `shape` is then used unchanged, and a
         mesh that this class creates has only Explicit axes. With False or None, the
-        workers use only Auto axes. If your mesh has axes of another type, the workers
-        get a copy of it with Auto axes. If you have also passed your original mesh to
-        `jax.set_mesh`, a warning says that the step's results will not fit that mesh.
-        Pass `explicit=False` to turn off the warning.
+        workers use only Auto axes. If you pass a mesh, they get a copy of it in which
+        all axes are Auto. You should then pass `workers.mesh` to `jax.set_mesh`, not
+        your original mesh. False and None differ only in a warning: with None, you are
+        warned if you have already set the original mesh and the copy differs from it.
 
     Attributes:
       axis_name: Name of the worker axis, to pass to algorithms and transformations. It
@@ -112,12 +113,14 @@ class Workers:
 
     Raises:
       ValueError: If workers must share devices, and cannot be divided evenly among
-        them. Also if a process of the job would get no worker, or if the processes
-        disagree about the worker axes, `inner`, or `topology`. The last two cases are
-        not checked if you pass `devices` or a mesh.
-      RuntimeError: If you have not called `dj.initialize`, although
-        `python -m decentral_jax.launch --processes N` or Open MPI has started several
-        processes. This is not checked if you pass `devices` or a mesh.
+        them.
+      ValueError: If a process of the job would get no worker, or if the processes ask
+        for different worker axes, inner axes, or topologies. Neither is checked if you
+        pass `devices` or a mesh.
+      RuntimeError: If this process is one of several in a job, but you have not called
+        `dj.initialize`. The check recognizes jobs that Open MPI or
+        `python -m decentral_jax.launch --processes N` has started. It is skipped if you
+        pass `devices` or a mesh.
       TimeoutError: If another process does not create its workers within the timeout of
         `dj.initialize`. This is not checked if you pass `devices` or a mesh.
 
@@ -208,19 +211,21 @@ class Workers:
 
         Args:
           tree: A pytree of arrays without worker axes, such as a Flax `TrainState`.
-          specs: For workers with inner axes, how to split each array over a worker's
-            devices. Pass one `jax.sharding.PartitionSpec` per array or subtree, or a
-            function that takes an array and returns its spec. The specs describe one
-            worker's array, without the worker axes. With None, an array that is already
-            split over the inner axes stays split in the same way.
+          specs: How to split each array over a worker's devices, if you have given each
+            worker several devices with `inner`. Pass one `jax.sharding.PartitionSpec`
+            per array or subtree, or a function that takes an array and returns its
+            spec. The specs describe one worker's array, without the worker axes. With
+            None, each of the worker's devices gets the whole array, unless the array is
+            already split over the axes in `inner`. Such an array stays split in the
+            same way.
 
         Returns:
           The same tree with leading worker axes, on the workers' devices.
 
         Raises:
-          ValueError: If the Flax nnx modules in the tree hold one variable in two
-            places, as with tied weights. It is not an error to pass the same model
-            twice, as in `(model, model)`: it becomes two independent copies.
+          ValueError: If two layers of the Flax nnx modules in the tree share a
+            variable, as with tied weights. You may, however, pass a whole model twice,
+            as in `(model, model)`. The result then holds two independent models.
         """
         check_arrays("tree", tree)
         if tie := tie_in_modules(tree):
@@ -295,7 +300,7 @@ class Workers:
         """Puts each worker's part of a tree on that worker's device.
 
         Args:
-          tree: A pytree of arrays with one leading axis per worker axis. For eight
+          tree: A pytree of arrays whose leading axes are the worker axes. For eight
             workers, a batch has the shape `[8, per_worker_batch, ...]`.
           local: With False, each process passes the data of all workers. With True,
             each process passes only the data of its own workers, which `Workers.local`
@@ -325,8 +330,8 @@ class Workers:
         Raises:
           ValueError: If another process gathers arrays of different shapes or dtypes.
           TimeoutError: If another process does not reach this call within the timeout
-            of `dj.initialize`. The job may also end without this error when the timeout
-            expires; see `dj.initialize`.
+            of `dj.initialize`. The processes also monitor each other with the same
+            timeout, and this monitoring may end the job before the error is raised.
         """
         return gathered(tree)
 
@@ -335,13 +340,14 @@ class Workers:
     ) -> Any:
         """Returns the model to evaluate, as one ordinary model without worker axes.
 
-        Pass the result to your own functions for evaluation, sampling, or export. Its
-        parameters are those that `dj.eval_params` returns.
+        Pass the result to your own functions for evaluation, sampling, or export. For
+        most algorithms, the result is the mean of the workers' models; see
+        `dj.eval_params`.
 
-        An nnx model or a train state may also hold arrays that are not the optimizer's
-        parameters. Of these arrays, the floating-point ones, such as batch statistics
-        or parameters that a second optimizer trains, are averaged over the workers.
-        Integers and PRNG keys come from the first worker.
+        An nnx model or a train state may also hold arrays that this optimizer does not
+        train, such as batch statistics. These arrays are averaged over the workers if
+        they have a floating-point dtype. Integers and PRNG keys come from the first
+        worker.
 
         Args:
           opt_state: The optimizer state of all workers, or an `nnx.Optimizer`. You can
@@ -380,51 +386,71 @@ class Workers:
         specialize: bool = False,
         compiler_options: Mapping[str, Any] | None = None,
     ) -> Spmd[P, R]:
-        """Compiles a function that is written for one worker to run on all workers.
+        """Takes a function for one worker, and compiles it so that all workers run it.
 
         All workers must run the same collectives (operations that communicate, such as
         `dj.average`). If one worker entered a branch with a collective and another
-        worker did not, the first one could wait forever. With two or more workers, the
-        first call therefore raises an error if a worker's own data decides whether a
-        collective runs.
+        worker did not, the first one could wait forever. A worker's own data must
+        therefore not decide whether a collective runs. If there are two or more
+        workers, the compiled function checks this in its first call, and raises an
+        error if `fn` breaks the rule.
 
         A step counter may decide whether a collective runs, but only if it advances
-        equally on all workers. You get the error if, for example, `fn` advances that
-        counter only when the worker's own gradient is finite. An integer or Boolean
-        array with one entry per worker is treated as such a counter: `spmd` assumes
-        that the entries you pass are equal, and does not compare them.
+        equally on all workers. For example, `fn` must not skip the increment when the
+        worker's own gradient is NaN, because the workers' counters could then differ.
+        The check treats every integer or Boolean array with one entry per worker as a
+        step counter, and assumes that its entries are equal. If such an array decides
+        whether a collective runs, it is up to you to pass equal entries.
 
         If you pass Flax nnx objects as arguments, `fn` receives copies of them.
         `in_place` decides which changes to these copies are written back to your
         objects:
 
         - With True, all changes are written back, as with `nnx.jit`. If `fn` returns
-          one of the copies, you get your original object instead.
+          one of the copies, you get back the object that you passed, with its new
+          values.
         - With False, no changes are written back. Use this for an evaluation.
         - With None, the default, the choice depends on what `fn` updates and returns.
 
         With `in_place=None`, there are three cases:
 
         - If `fn` updates an `nnx.Optimizer` and returns both the optimizer and the
-          model, you are expected to continue with the returned objects. Only the nnx
-          metrics and random number streams that `fn` does not return are written back.
-        - If `fn` updates an optimizer and does not return both objects, the new values
-          of all variables are written back.
-        - If `fn` updates no optimizer, only the nnx metrics that it does not return are
-          written back.
+          model, you are expected to continue with the returned objects. Your own
+          objects stay unchanged, except for nnx metrics and random number streams.
+          These are written back unless `fn` returns them.
+        - If `fn` updates an optimizer, but its results lack the optimizer or the model,
+          the new values of all variables are written back.
+        - If `fn` updates no optimizer, your objects stay unchanged, except for nnx
+          metrics. These are written back unless `fn` returns them.
 
-        Returning `nnx.state(optimizer)` counts as returning the optimizer. To decide
-        whether `fn` returns the model, `spmd` only counts `nnx.Param` variables: the
-        results must hold at least as many of them as `fn` has changed. Gradients are
-        `nnx.Param` variables too, so they can be mistaken for the model. If `fn`
-        returns the gradients and the optimizer, pass `in_place=True`.
+        Returning `nnx.state(optimizer)` counts as returning the optimizer. `spmd`
+        assumes that `fn` returns the model if the results hold at least as many
+        `nnx.Param` variables as `fn` has changed. Gradients are `nnx.Param` variables
+        too, so they can be mistaken for the model. If `fn` returns the gradients and
+        the optimizer, pass `in_place=True`.
 
-        In all three cases, changes to the arguments in `shared_argnames` are not
+        With `in_place=None`, changes to the arguments in `shared_argnames` are never
         written back. If a change is lost because it is neither written back nor
         returned, a warning names the argument.
 
         Calls of the compiled function are fastest if you pass each nnx object as a
         separate argument, not inside a tuple.
+
+        As with `jax.jit`, the variables that `fn` takes from an enclosing scope are
+        read only while JAX traces `fn`. Assigning them later does not change the
+        compiled program. Each call of `spmd` returns a new function that is traced and
+        compiled again, so call `spmd` once, before the loop. If `fn` is a top-level
+        function of this library, such as `dj.eval_params`, you may call `spmd`
+        repeatedly: the compiled program is reused.
+
+        If each worker has several devices, XLA could return the training state with a
+        different sharding, and the next step would be compiled again. Unless the mesh
+        has Explicit axes, `spmd` prevents this as follows. It looks for an argument, or
+        part of an argument, with the same structure, shapes, and dtypes as the return
+        value of `fn`. The return value gets the sharding of the first match. If a
+        returned tuple or list has no match, `spmd` repeats the search for each of its
+        entries. If a returned dictionary has no match, XLA chooses the shardings of its
+        entries.
 
         Args:
           fn: A function that takes and returns one worker's pytrees. It communicates
@@ -450,18 +476,20 @@ class Workers:
           specialize: Whether to compile a separate program for each kind of step, such
             as one for steps that communicate and one for steps that do not. Without
             this option, there is one program, in which a conditional on the step
-            counter decides whether to communicate. Such a conditional has two costs:
-            communication inside it cannot overlap with computation outside it, and the
-            arrays that it returns can take extra memory. With this option, the host
-            (your Python process) also computes the step counters, and uses them to pick
-            the program for each step. Each program is compiled when it is first needed.
-            For the same shapes, dtypes, and static arguments, at most 32 such programs
-            are compiled. Any further kinds of steps use the program with conditionals.
-            If the host has not computed a counter itself, as after you restore a
-            checkpoint, it waits for the devices and reads that counter. A conditional
-            stays in the program if its condition depends on data, or differs between
-            workers. This option has no effect if you call the returned function inside
-            another `jax.jit`.
+            counter decides whether to communicate. Such a conditional has two costs.
+            XLA cannot overlap the communication inside the conditional with the
+            computation outside. XLA may also need separate memory for the conditional's
+            results, even in steps that send nothing. With this option, your Python
+            process tracks the step counters in the arguments, by repeating the
+            arithmetic that `fn` does on them. It uses their values to pick the program
+            for each step. Each program is compiled when it is first needed. For the
+            same shapes, dtypes, and static arguments, at most 32 such programs are
+            compiled. Any further kinds of steps use the program with conditionals.
+            Python must read a counter from the devices once when it first sees that
+            counter, for example after you restore a checkpoint. This read waits until
+            the devices have computed the counter. A conditional stays in the program if
+            its condition depends on data, or differs between workers. This option has
+            no effect if you call the returned function inside another `jax.jit`.
           compiler_options: XLA options, as in `jax.jit`. The default is
             `Workers.compiler_options`. The options have no effect if you call the
             returned function inside another `jax.jit`.
@@ -471,31 +499,20 @@ class Workers:
           and results have leading worker axes. The exceptions are the arguments that
           you name in `batch_argnames`, `shared_argnames`, or `static_argnames`.
 
-          As with `jax.jit`, `fn` reads variables of an enclosing scope, such as `tx`,
-          only while JAX traces it, as in the first call. Each call of `spmd` returns a
-          new function that is traced and compiled again, so call `spmd` once, before
-          the loop. If `fn` is a top-level function of this library, such as
-          `dj.eval_params`, you may call `spmd` repeatedly: the compiled program is
-          reused.
-
-          If the workers have inner axes of type Auto, the following rule lets the
-          training state keep its sharding from step to step. For each result, `spmd`
-          looks for an argument, or part of an argument, with the same structure,
-          shapes, and dtypes. The result gets the sharding of the first match. The
-          entries of a returned tuple can be matched one by one, but a returned
-          dictionary is matched only as a whole.
-
         Raises:
-          ValueError: Raised by the returned function if a worker's own data decides
-            whether a collective runs. Also if a batch cannot be divided evenly among
-            the workers, or if the processes would run different programs.
-          ValueError: With `in_place=True`, if one nnx variable occurs twice in the
-            arguments, or if a change to an argument in `shared_argnames` depends on a
-            worker's own data.
-          TimeoutError: Raised by a call that compiles a program, such as the first
-            call, if another process does not reach that call within the timeout of
-            `dj.initialize`. If the timeout expires in a call that compiles nothing, the
-            job ends instead; see `dj.initialize`.
+          ValueError: The returned function raises this error if a worker's own data
+            decides whether a collective runs, or if a batch cannot be divided evenly
+            among the workers. It also raises this error if the traced step differs
+            between the processes of the job.
+          ValueError: If you pass `in_place=True`, and one nnx variable occurs twice in
+            the arguments.
+          ValueError: If you pass `in_place=True`, and `fn` uses a worker's own data to
+            change an argument in `shared_argnames`.
+          TimeoutError: Before the returned function compiles a program, it waits for
+            the other processes. It raises this error if one of them does not arrive
+            within the timeout of `dj.initialize`. If a process is that late in a step
+            that is already compiled, the job ends without an exception that you could
+            catch.
 
         Example:
           >>> import decentral_jax as dj, jax.numpy as jnp

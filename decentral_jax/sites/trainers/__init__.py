@@ -1,14 +1,14 @@
 """Functions that turn a job of Tunix, Keras, MaxText, or Levanter into a site.
 
-Use these functions if a *trainer* of one of these frameworks runs your training loop.
-Training steps update the site's own parameters, but evaluations, checkpoints, and
-exports use the common model of all sites. The devices therefore hold two copies of the
-trained parameters, the site's own and the common one. When an exchange ends, they
+These frameworks are *trainers*: they run the training loop for you. Once a job is a
+site, its training steps update the site's own parameters, but evaluations, checkpoints,
+and exports use the common model of all sites. The devices therefore hold two copies of
+the trained parameters, the site's own and the common one. When an exchange ends, they
 briefly hold further copies.
 
 Each function takes the `store` and the keyword arguments of `dj.sites.Site`, except
-`step`. You must pass `period`. By default, `num_steps` is the trainer's number of
-steps.
+`step`. You must pass `period`. By default, `num_steps` is the total number of steps
+that you have configured in the trainer.
 """
 
 from decentral_jax._core.wording import suggest_names

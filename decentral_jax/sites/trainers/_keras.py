@@ -19,8 +19,8 @@ def keras(store: Any, **options: Any) -> Any:
     Args:
       store: The bucket or folder of the run, as in `dj.sites.Site`.
       **options: Further arguments of `dj.sites.Site`. `period` and `num_steps` count
-        the optimizer's updates. With gradient accumulation, one update takes several
-        batches.
+        the optimizer's updates. With gradient accumulation, all batches of one update
+        therefore count as a single step.
 
     Raises:
       ValueError: If the backend of Keras is not JAX. `model.fit` also raises this error
