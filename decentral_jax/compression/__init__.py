@@ -1,4 +1,4 @@
-"""A compressor shortens the arrays that workers send, and averages these arrays.
+"""A compressor computes the mean of the workers' arrays from shortened copies.
 
 To construct a compressor, call one of the lowercase functions, such as `top_k`. To
 write your own compressor, implement `Compressor`, `Codec`, or `Selection`.
@@ -7,12 +7,12 @@ The descriptions use these terms:
 
 - A *leaf* is one array of the pytree that is sent, such as the gradient of one weight
   matrix.
-- A *payload* is the compressed form of a leaf: the arrays that a worker sends in its
-  place.
+- A *payload* is the compressed form of a leaf: the arrays that a worker sends instead
+  of the leaf.
 - A *codec* is a compressor that computes each payload without communication, with the
   methods `compress` and `decompress`.
-- A codec is *linear* if `compress` and `decompress` are linear functions. The workers
-  can then average its payloads with an all-reduce.
+- A codec is *linear* if `compress` and `decompress` are linear functions. With such a
+  codec, an all-reduce can average the workers' payloads.
 - The *memory* is the state that a compressor keeps between steps. Most compressors keep
   none.
 

@@ -15,8 +15,8 @@ from decentral_jax.compression._base import Exchange, Leaves, check_ratio, share
 class ArcTopK:
     """The compressor that `arc_top_k` constructs.
 
-    It communicates twice to compute one mean, so it cannot be used where a `Codec` is
-    required.
+    It is not a `Codec`: it needs two exchanges among all workers to compute one mean.
+    Algorithms that require a codec, such as `dj.choco_sgd`, do not accept it.
     """
 
     ratio: float
@@ -53,8 +53,8 @@ class ArcTopK:
     def applies_to(self, x: jax.Array) -> bool:
         """Returns whether compressing the leaf `x` saves bytes.
 
-        It does if the sketch and the selected rows together have fewer entries than
-        `x`.
+        The result is True if `x` has at least two axes, and the sketch and the selected
+        rows together have fewer entries than `x`.
         """
         if x.ndim < 2 or not x.size:
             return False
@@ -71,7 +71,11 @@ class ArcTopK:
         return jnp.matmul(_matrix(x), v, precision="highest")
 
     def largest(self, sketch: jax.Array) -> jax.Array:
-        """Returns the sorted indices of the rows of `sketch` with the largest norms."""
+        """Returns the indices of the rows to send, in increasing order.
+
+        These are the `ceil(len(sketch) / ratio)` rows of `sketch` that have the largest
+        norms.
+        """
         norms = jnp.square(wide(sketch)).sum(1)
         return jnp.sort(lax.top_k(norms, share(len(norms), self.ratio))[1])
 
@@ -83,29 +87,31 @@ def _matrix(x: jax.Array) -> jax.Array:
 def arc_top_k(ratio: float, *, rank: int = 4) -> ArcTopK:
     r"""Constructs ARC-Top-K, which sends only the most important rows of each matrix.
 
-    The workers estimate which rows of their mean matrix have the largest norms. Each
-    worker then sends these rows of its own matrix. To find these rows cheaply, worker
-    :math:`i` multiplies its matrix :math:`M_i` by a random Gaussian matrix :math:`V`
-    with `rank` columns. :math:`V` is new in each step, and equal on all workers. The
-    thin product :math:`M_i V` is called a sketch. The workers average their sketches,
-    and select a set :math:`S` of rows:
+    Each worker :math:`i` has its own matrix :math:`M_i`, such as its gradient for one
+    layer. The workers estimate which rows are largest in the mean of these matrices.
+    Each worker then sends those rows of its own matrix. To find the rows cheaply,
+    worker :math:`i` multiplies :math:`M_i` by a random Gaussian matrix :math:`V` with
+    `rank` columns. :math:`V` is new in each step, and equal on all workers. The thin
+    product :math:`M_i V` is called a sketch. The workers average their sketches, and
+    select a set :math:`S` of rows:
 
     .. math::
        P = \frac1n \sum_i M_i V, \qquad
        S = \text{the rows of } P \text{ with the largest norms}.
 
-    The workers then average only these rows of their matrices :math:`M_i`. An
-    all-reduce can compute each of the two averages, so the fraction of bytes saved does
-    not depend on the number of workers. By contrast, `top_k` saves a smaller fraction
-    of the bytes as workers are added.
+    The workers then average only these rows of their matrices :math:`M_i`. Both the
+    sketches and the rows are averaged by all-reduce, just as uncompressed matrices
+    would be. The fraction of bytes saved therefore does not depend on the number of
+    workers. By contrast, `top_k` saves a smaller fraction of the bytes as workers are
+    added.
 
     A leaf `x` with more than two axes is treated as the matrix
     `x.reshape(-1, x.shape[-1])`. Vectors are sent uncompressed, and so are matrices for
     which the method would save no bytes.
 
     Args:
-      ratio: Compression ratio :math:`r \ge 1`. Of a matrix with :math:`R` rows,
-        :math:`\lceil R / r \rceil` rows are sent.
+      ratio: A number :math:`r \ge 1`. If a matrix has :math:`R` rows, a worker sends
+        :math:`\lceil R / r \rceil` of them.
       rank: Number of columns of the sketch.
 
     References:
@@ -113,8 +119,8 @@ def arc_top_k(ratio: float, *, rank: int = 4) -> ArcTopK:
       Communication-Efficient Distributed Learning", 2025.
 
     Example:
-      The paper combines this compressor with the algorithm EF21, and applies that
-      algorithm to a moving average of the gradients:
+      The paper uses this compressor in the algorithm `dj.ef21`, and replaces the
+      gradients by their moving average:
 
       >>> import decentral_jax as dj, optax
       >>> ef21 = dj.ef21(0.1, dj.compression.arc_top_k(5))

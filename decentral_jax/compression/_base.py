@@ -50,13 +50,13 @@ class Exchange(Protocol):
         ...
 
     def rounded_mean(self, tree: Tree) -> tuple[Tree, Tree]:
-        r"""Returns the mean over all workers, and a term for its rounding error.
+        r"""Returns the mean over all workers, and this worker's rounding correction.
 
         If an array of `tree` has a dtype narrower than float32, such as bfloat16, its
-        mean is rounded to that dtype. The second result accounts for this rounding. Let
-        :math:`x_i` be the array of worker :math:`i`, and :math:`d_i` that worker's
-        second result. The rounded mean is then :math:`\frac1n \sum_i (x_i + d_i)`. For
-        float32 arrays, :math:`d_i` is 0.
+        mean is rounded to that dtype. Worker :math:`i` passes an array :math:`x_i`, and
+        gets a correction :math:`d_i` as the second result. The rounded mean equals
+        :math:`\frac1n \sum_i (x_i + d_i)`. The rounding thus has the same effect as if
+        each worker had sent :math:`x_i + d_i`. For float32 arrays, :math:`d_i` is 0.
         """
         ...
 
@@ -81,38 +81,43 @@ class Compressor(Protocol):
         """Returns the initial memory, which the compressor keeps between steps.
 
         The memory is a pytree of arrays, and must stay equal on all workers. Return
-        `()` if you need no memory. The leaves that `average` later receives have the
-        same shapes as `leaves`, and usually the same dtypes.
+        `()` if you need no memory. The method `average` later receives arrays of the
+        same shapes as `leaves`. Their dtypes can differ, for example if the gradients
+        and the parameters have different dtypes.
         """
         raise NotImplementedError
 
     def average(
         self, key: jax.Array, leaves: Leaves, memory: PyTree, exchange: Exchange
     ) -> tuple[Leaves, Leaves, PyTree]:
-        """Sends this worker's arrays, compressed, and averages over workers.
+        """Exchanges the arrays in compressed form, and returns the workers' mean.
 
         The PRNG key is equal on all workers and different in each step.
 
         Returns:
-          A triple `(own, mean, memory)`. `own` holds this worker's arrays after
-          compression and decompression. Error feedback keeps `leaves` minus `own` as
-          the residual. `mean` should be the mean of `own` over all workers, and must be
-          bitwise equal on all workers. `memory` is the new memory. The arrays of `own`
-          and `mean` have the shapes of `leaves`, and `mean` also has their dtypes.
-          `own` may have wider dtypes than `leaves`. This lets you add the rounding
-          error from `Exchange.rounded_mean` to `own`.
+          A triple `(own, mean, memory)`. The list `own` holds this worker's arrays
+          after compression and decompression. Error feedback stores the difference
+          `leaves - own` as the residual. The list `mean` must be bitwise equal on all
+          workers. It should be the mean of `own` over all workers, because error
+          feedback does not correct any deviation from that mean. `memory` is the new
+          memory. The arrays in `own` and `mean` must have the same shapes as those in
+          `leaves`. The dtypes of `mean` must also match those of `leaves`, but the
+          dtypes of `own` may be wider. If you use `Exchange.rounded_mean`, add its
+          correction to `own` in float32, so that error feedback makes up for the
+          rounding.
         """
         raise NotImplementedError
 
 
 class Codec:
-    """A compressor that computes its payloads without communication.
+    """A compressor that needs communication only to average, not to compress.
 
     A codec is *linear* if, for a given PRNG key, `compress` and `decompress` are both
     linear functions, up to floating-point rounding. For a linear codec, all workers use
     the same key, and an all-reduce can average their payloads. For any other codec,
-    each worker uses its own key. By default, the method `average` then gathers the
-    payloads of all workers, decompresses them, and averages the results.
+    each worker uses its own key. For a codec that is not linear, the inherited method
+    `average` gathers the payloads of all workers, decompresses them, and averages the
+    results.
 
     Attributes:
       linear: Whether the codec is linear. The library trusts this attribute, and does
@@ -136,13 +141,13 @@ class Codec:
 
         The values of `like` do not matter.
 
-        If the codec is linear, `payload` need not be a single result of `compress`: it
-        can be the mean of several results, for example. For a linear codec, `key` is
-        the key that `compress` used.
+        If the codec is linear, this method must also accept combinations of payloads,
+        such as the mean of all workers' payloads. For a linear codec, `key` is the key
+        that `compress` used.
 
         If the codec is not linear, `key` is None, because the payload may come from
-        another worker with another key. If you need the sender's random numbers,
-        include a seed in the payload.
+        another worker with another key. If `decompress` needs the sender's random
+        numbers, let `compress` put a seed into the payload.
         """
         raise NotImplementedError
 
@@ -254,7 +259,8 @@ class Codec:
 
         Returns:
           A pair `(arrays, unflatten)`. `arrays` is the list of arrays to compress. The
-          function `unflatten` turns such a list back into leaves.
+          function `unflatten` takes a list with the same shapes as `arrays`, and turns
+          it back into leaves.
         """
         if not self.whole_model:
             return leaves, lambda arrays: arrays
@@ -406,7 +412,7 @@ class Selection(Codec):
     linear = True
 
     def replace(self, key: jax.Array, x: jax.Array, payload: jax.Array) -> jax.Array:
-        """Returns `x` with the selected entries replaced by those of `payload`."""
+        """Returns `x` with the values of `payload` put at the selected positions."""
         raise NotImplementedError
 
     def mask(self, key: jax.Array, x: jax.Array) -> jax.Array:

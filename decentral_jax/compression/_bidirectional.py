@@ -26,8 +26,8 @@ MIN_PART_BYTES = 4 * 4096
 class Bidirectional:
     """The compressor that `bidirectional` constructs.
 
-    It communicates twice to compute one mean, so it cannot be used where a `Codec` is
-    required.
+    It is not a `Codec`: it needs two exchanges among all workers to compute one mean.
+    Algorithms that require a codec, such as `dj.choco_sgd`, do not accept it.
     """
 
     codec: Codec
@@ -142,7 +142,7 @@ def bidirectional(codec: Codec, back: Codec | None = None) -> Bidirectional:
     Each worker divides its update into :math:`n` parts. Let :math:`x_{ik}` be part
     :math:`k` of the update of worker :math:`i`. Worker :math:`i` compresses this part
     with the codec :math:`C`, and sends it to worker :math:`k`. Worker :math:`k`
-    computes the mean of the parts that it receives and its own part :math:`x_{kk}`. It
+    averages the parts that it receives together with its own part :math:`x_{kk}`. It
     compresses this mean :math:`\bar x_k` with a second codec :math:`C'`, and sends the
     result to all other workers:
 
@@ -150,28 +150,31 @@ def bidirectional(codec: Codec, back: Codec | None = None) -> Bidirectional:
               \text{result: } C'(\bar x_k).
 
     If the two codecs are the same and the leaves are large, each worker sends about
-    :math:`2 \frac{n-1}{n}` times the size of one compressed update. An all-reduce sends
-    the same multiple of an uncompressed update. Without `bidirectional`, each worker
-    sends its whole compressed update to each of the :math:`n - 1` other workers.
+    :math:`2 \frac{n-1}{n}` times the size of one compressed update. For comparison, in
+    an all-reduce, each worker sends :math:`2 \frac{n-1}{n}` times the size of an
+    uncompressed update. Without `bidirectional`, each worker sends its whole compressed
+    update to each of the :math:`n - 1` other workers.
 
-    If you pass this compressor to `dj.error_feedback`, later exchanges also make up for
-    the error of the second compression, :math:`\bar x_k - C'(\bar x_k)`.
+    If you pass this compressor to `dj.error_feedback`, later exchanges make up for the
+    errors of both codecs, :math:`C` and :math:`C'`.
 
-    Small leaves are concatenated before they are divided into parts. Compression could
-    then turn a leaf of zeros, such as the update of a frozen parameter, into nonzero
-    values. To prevent this, each worker sends one extra bit per small leaf, which says
-    whether the leaf is all zeros. A leaf that is zero on all workers thus stays zero.
+    Small leaves are concatenated before they are divided into parts. A codec such as
+    `sign` then gives their entries a common magnitude. This could turn a leaf of zeros,
+    such as the update of a frozen parameter, into nonzero values. To prevent this, each
+    worker sends one extra bit per small leaf, which says whether the leaf is all zeros.
+    A leaf that is zero on all workers thus stays zero.
 
     Args:
-      codec: :math:`C`, the codec for the updates, such as `chunked_top_k` or `sign`. A
-        linear codec, such as `random_block`, is not allowed, because an all-reduce can
-        already average its payloads.
+      codec: :math:`C`, the codec for the updates, such as `chunked_top_k` or `sign`. It
+        must not be linear; see `Codec`. A linear codec, such as `random_block`, does
+        not need `bidirectional`, because an all-reduce can average its payloads.
       back: :math:`C'`, the codec for the means. Defaults to `codec`.
 
     Raises:
       ValueError: If `codec` is linear.
-      ValueError: If `codec` or `back` is `cosine_top_k` or `top_k(k=...)`, or has
-        `whole_model=True`. These codecs cannot compress each part separately.
+      ValueError: If `codec` or `back` cannot compress each part separately. This
+        applies to `cosine_top_k`, to `top_k` with `k` in place of `ratio`, and to any
+        codec with `whole_model=True`.
 
     References:
       Tang et al., "DoubleSqueeze: Parallel Stochastic Gradient Descent with Double-pass

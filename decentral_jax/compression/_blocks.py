@@ -24,7 +24,8 @@ class BlockQuantize(Codec):
     ) -> tuple[jax.Array, jax.Array]:
         """Returns the packed bits of all entries, and the mean magnitudes.
 
-        The magnitudes have the shape `[bits, blocks, 1]`.
+        Each block has one mean magnitude if `bits` is 1, and two if `bits` is 2. The
+        magnitudes have the shape `[bits, number of blocks, 1]`.
         """
         blocks = self._in_blocks(wide(x))
         sizes = jnp.abs(blocks)
@@ -56,7 +57,7 @@ class BlockQuantize(Codec):
     def decompress(
         self, key: jax.Array | None, payload: PyTree, like: Like
     ) -> jax.Array:
-        """Returns each entry's sign times the mean magnitude of its group."""
+        """Returns each entry's sign times the mean magnitude that was sent for it."""
         planes, magnitudes = payload
         size = math.prod(like.shape)
         codes = self._in_blocks(unpack(planes, (size,)))
@@ -71,15 +72,16 @@ class BlockQuantize(Codec):
 
 
 def block_quantize(bits: int, *, block: int = 512) -> BlockQuantize:
-    r"""Constructs a codec that sends one or two bits per entry, with scales per block.
+    r"""Constructs a codec that rounds each entry to one or two bits, block by block.
 
     Each leaf is cut into blocks of `block` entries. With one bit per entry, a worker
     sends the sign of each entry, and the mean magnitude of each block.
 
     With two bits, the entries of each block are divided into a group of large entries
     and a group of small ones. An entry is large if its magnitude is above the root mean
-    square of the block. The second bit says to which group the entry belongs, and the
-    worker sends the mean magnitude of each group.
+    square of the block. One bit holds the sign of an entry, and the other bit says to
+    which group the entry belongs. The worker also sends the mean magnitude of each
+    group.
 
     The receiver multiplies each sign by the mean magnitude of the entry's group
     :math:`S`. With one bit, :math:`S` is the whole block:
@@ -87,16 +89,17 @@ def block_quantize(bits: int, *, block: int = 512) -> BlockQuantize:
     .. math:: C(x)_k = \mathrm{sgn}(x_k) \, \frac1{|S|} \sum_{l \in S} |x_l|
               \quad \text{for } k \in S, \qquad \mathrm{sgn}(0) = 1.
 
-    In each block, the norm of the compression error is at most the norm of the block
-    itself. For a long block of normally distributed entries, the squared error is about
-    12% of the block's squared norm with two bits, and about 36% with one bit. An
-    outlier affects only its own block, and a block of zeros stays zero. Neither holds
-    for `sign` and `quantize`, which have one scale for the whole leaf.
+    Unless a block is all zeros, its compression error has a smaller norm than the block
+    itself. Error feedback relies on this property. For a long block of normally
+    distributed entries, the squared error is about 12% of the block's squared norm with
+    two bits, and about 36% with one bit. An outlier affects only its own block, and a
+    block of zeros stays zero. By contrast, with `sign` and `quantize`, an outlier
+    affects the whole leaf.
 
     The compression is biased: its errors do not average out over many steps. Use it
-    with `dj.error_feedback`, which sends the errors later. For a full block of 512
-    float32 entries, the payload is 15.06 times smaller with two bits, and 30.12 times
-    smaller with one bit.
+    with `dj.error_feedback`, which sends the errors later. With two bits, the payload
+    for a block of 512 float32 entries is 15.06 times smaller than the block. With one
+    bit, it is 30.12 times smaller.
 
     Args:
       bits: Number of bits per entry, 1 or 2.

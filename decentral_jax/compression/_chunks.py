@@ -22,10 +22,11 @@ class ChunkedTopK(Codec):
     bits: int | None
 
     def compress(self, key: jax.Array, x: jax.Array) -> tuple[jax.Array, ...]:
-        """Returns the packed positions and the values of the kept entries.
+        """Returns the positions of the kept entries, packed in bytes, and their values.
 
-        With `bits`, it returns the rounded values in packed form, and also the smallest
-        and the largest kept magnitude of each chunk, in bfloat16.
+        If `bits` is set, the values are rounded and packed in bytes, too. The payload
+        then also holds two bfloat16 numbers per chunk: the smallest and the largest
+        magnitude of its kept entries.
         """
         count, width, k = self._layout(x.size)
         rows = jnp.pad(x.reshape(-1), (0, count * width - x.size)).reshape(count, width)
@@ -101,26 +102,28 @@ def chunked_top_k(
 
     Each leaf is cut into chunks of `chunk` consecutive entries. From each chunk, a
     worker sends the values and the positions of the `k` entries of largest magnitude.
-    Each chunk is sorted separately, so even a large leaf needs only small sorts. In a
-    large leaf, a position takes about :math:`\lceil \log_2 \mathrm{chunk} \rceil` bits,
-    which is 12 bits by default.
+    The codec searches each chunk separately, so it never has to sort a large leaf as a
+    whole. A position in a full chunk takes :math:`\lceil \log_2 \mathrm{chunk} \rceil`
+    bits, which is 12 bits by default.
 
-    If you pass `bits`, the values are rounded, too. One bit holds the sign of a value,
-    and the remaining bits hold its magnitude. The range from the smallest to the
-    largest kept magnitude of a chunk is cut into :math:`2^{\mathrm{bits} - 1}` equal
-    intervals. Each magnitude is rounded to the center of its interval. For example,
-    with `bits=2` and magnitudes from 1 to 5, each magnitude becomes 2 or 4.
+    If you pass `bits`, each value is rounded to that number of bits. One bit holds the
+    sign of a value, and the remaining bits hold its magnitude. In each chunk, the codec
+    finds the smallest and the largest magnitude of the `k` values. It cuts the range
+    between them into :math:`2^{\mathrm{bits} - 1}` equal intervals. Each magnitude is
+    rounded to the center of its interval. For example, with `bits=2` and magnitudes
+    from 1 to 5, each magnitude becomes 2 or 4.
 
     With `bits=2` and the default `k` and `chunk`, the payload is 116 bytes per chunk,
-    141 times smaller than the chunk in float32. The algorithm SparseLoCo, from the
-    paper below, also sends two bits per value.
+    141 times smaller than the chunk in float32. The choice of two bits per value comes
+    from the paper below.
 
     Args:
-      k: Number of entries to keep per chunk. Of a leaf that is smaller than one chunk,
-        the fraction `k / chunk` is kept, rounded up to whole entries.
+      k: Number of entries to keep per chunk. If a leaf has fewer entries than `chunk`,
+        the codec keeps `ceil(leaf.size * k / chunk)` of them.
       chunk: Number of entries per chunk, up to 65,536. A leaf that is larger than one
         chunk is padded with zeros to a whole number of chunks.
-      bits: Number of bits per value, from 1 to 8. None sends the values as they are.
+      bits: Number of bits per value, from 1 to 8. With `bits=None`, the values are not
+        rounded.
 
     References:
       Sarfi et al., "Communication Efficient LLM Pre-training with SparseLoCo", 2025,

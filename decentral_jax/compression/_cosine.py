@@ -40,7 +40,10 @@ class CosineTopK(Codec):
     divided_by: DividedBy
 
     def compress(self, key: jax.Array, x: jax.Array) -> tuple[jax.Array, ...]:
-        """Returns packed positions and values of the largest coefficients."""
+        """Returns the positions and the values of the largest coefficients.
+
+        The positions are packed in bytes, as in `ChunkedTopK.compress`.
+        """
         tiles = _Tiles(x.shape, self.tile)
         return self._selection(tiles).compress(key, tiles.frequencies(x))
 
@@ -175,31 +178,32 @@ def _basis(n: int) -> np.ndarray:
 def cosine_top_k(
     k: int = 32, *, tile: int = 64, divided_by: DividedBy = "workers"
 ) -> CosineTopK:
-    """Constructs a codec that sends the strongest frequencies of each tile of a leaf.
+    """Constructs a codec that sends the largest coefficients of a cosine transform.
 
     The last two axes of a leaf are cut into rectangular tiles; a vector counts as one
     row. A discrete cosine transform turns each tile into coefficients, one per
     frequency. A worker sends the `k` coefficients of largest magnitude from each tile.
-    The defaults of `k` and `tile` are those of the program published with the algorithm
-    DeMo. With these defaults, the payload for a tile of 4,096 float32 entries is 176
-    bytes, 93 times smaller than the tile.
+    The algorithm DeMo, `dj.demo`, uses this codec. The defaults of `k` and `tile` come
+    from the code that DeMo's authors published. With these defaults, the payload for a
+    tile of 4,096 float32 entries is 176 bytes, 93 times smaller than the tile.
 
-    Each of the two axes is cut into equal pieces that are as long as possible, but not
-    longer than `tile`. For example, with `tile=64`, an axis of 96 entries is cut into
-    two pieces of 48. For some axes that are longer than `tile`, this rule would give
-    pieces shorter than half of `tile`. Such an axis is first padded with zeros. For
-    example, an axis of 67 entries is padded to 68, and cut into two pieces of 34.
+    All tiles of a leaf have the same shape. Along each axis, the length of a tile is
+    the largest divisor of the axis's length that does not exceed `tile`. For example,
+    with `tile=64`, an axis of 96 entries is cut into two pieces of 48. If an axis is
+    longer than `tile`, and that divisor is below `tile / 2`, the axis is first padded
+    with zeros. For example, an axis of 67 entries is padded to 68, and cut into two
+    pieces of 34.
 
     Args:
       k: Number of coefficients to keep per tile. If a tile has fewer, all are kept.
       tile: Largest number of entries along each side of a tile.
-      divided_by: How to average each coefficient over the workers. With "workers", its
-        sum is divided by the number of all workers, which gives the mean of what was
-        sent. With "senders", its sum is divided by the number of workers that sent this
-        coefficient, as in DeMo's program; a zero does not count as sent. The result of
-        "senders" can be larger than the mean, and error feedback does not correct the
-        excess. Therefore, use "senders" only if your optimizer keeps just the sign of
-        each entry of the result, as `dj.demo` does.
+      divided_by: How to average each coefficient over the workers. With "workers", the
+        sum of the workers' values is divided by the number of all workers. With
+        "senders", the sum is divided by the number of workers that sent a nonzero value
+        for this coefficient, as in DeMo's code. "senders" can thus give larger values
+        than "workers", and error feedback does not correct the excess. Use "senders"
+        only with an optimizer that ignores the magnitude of the averaged update. For
+        example, `dj.demo` uses only the sign of each entry.
 
     References:
       Peng, Quesnelle & Kingma, "DeMo: Decoupled Momentum Optimization", 2024,

@@ -52,10 +52,11 @@ def identity() -> Identity:
 def nothing() -> Nothing:
     """Constructs a codec that sends nothing.
 
-    You can pass this codec as the `compressor` of `dj.cser`, with a different codec as
-    its `reset_compressor`. The workers then communicate only once per `period` of
-    `dj.cser`. In that exchange, they use `reset_compressor` to compress and average the
-    updates that they have not sent yet.
+    The algorithm `dj.cser` has two compressors: `compressor` for every step, and
+    `reset_compressor` for one exchange every `period` steps. If you pass `nothing()` as
+    the first and another codec as the second, the workers communicate only every
+    `period` steps. In those steps, they compress and average the updates that they have
+    not sent yet.
 
     Example:
       >>> import decentral_jax as dj

@@ -20,9 +20,9 @@ from decentral_jax.compression._base import (
 class LowRank:
     r"""The compressor that `low_rank` constructs.
 
-    It communicates twice to compute one mean, so it cannot be used where a `Codec` is
-    required. `low_rank` explains the factors :math:`Q` and :math:`\hat P` that the
-    methods below use.
+    It is not a `Codec`: it needs two exchanges among all workers to compute one mean.
+    Algorithms that require a codec, such as `dj.choco_sgd`, do not accept it. For the
+    meaning of the factors :math:`Q` and :math:`\hat P`, see `low_rank`.
     """
 
     rank: int
@@ -93,7 +93,7 @@ class LowRank:
         return _times(_matrix(x, left).mT, left)
 
     def product(self, left: jax.Array, right: jax.Array, like: jax.Array) -> jax.Array:
-        """Returns `left` times the transposed `right`, in the shape of `like`."""
+        """Returns the matrix product `left @ right.T`, reshaped to `like.shape`."""
         return _times(left, right.mT).reshape(like.shape)
 
 
@@ -131,18 +131,20 @@ def orthonormal(left: jax.Array) -> jax.Array:
 def low_rank(rank: int) -> LowRank:
     r"""Constructs a PowerSGD compressor, which sends a matrix as two thin factors.
 
-    Let :math:`M_i` be the matrix of worker :math:`i`. The workers approximate their
-    mean matrix by the product of two factors with `rank` columns each, :math:`\hat P`
-    and :math:`Q'`. They start from a thin matrix :math:`Q`, which is random in the
-    first step. Two all-reduces then perform one step of power iteration:
+    Let :math:`M_i` be the matrix of worker :math:`i`. The workers approximate the mean
+    of these matrices by a product :math:`\hat P Q'^T`. The factors :math:`\hat P` and
+    :math:`Q'` have `rank` columns each. The workers start from a thin matrix :math:`Q`,
+    which is random in the first training step. They then compute each factor with one
+    all-reduce, by a method known as power iteration:
 
     .. math::
        \hat P = \mathrm{orth}\Bigl(\frac1n \sum_i M_i Q\Bigr), \qquad
        Q' = \frac1n \sum_i M_i^T \hat P, \qquad \frac1n \sum_i M_i \approx \hat P Q'^T
 
-    Here, orth makes the columns of a matrix orthonormal. The next step uses :math:`Q'`
-    as its :math:`Q`, after scaling each column to length 1. If a column of :math:`Q'`
-    is zero or not finite, the next step uses the old column of :math:`Q` instead.
+    Here, orth makes the columns of a matrix orthonormal. The next training step uses
+    :math:`Q'` as its :math:`Q`, after scaling each column to length 1. If a column of
+    :math:`Q'` is zero or not finite, the next step uses the old column of :math:`Q`
+    instead.
 
     A leaf `x` with more than two axes is treated as the matrix
     `x.reshape(-1, x.shape[-1])`. Vectors are sent uncompressed, and so are matrices for

@@ -147,7 +147,7 @@ class Cast(Codec):
         return saturated(x, self.dtype)
 
     def decompress(self, key: jax.Array, payload: PyTree, like: Like) -> jax.Array:
-        """Casts the payload to the dtype of `like`, the template for the result."""
+        """Casts the payload to the dtype of the array `like`."""
         return payload.astype(like.dtype)
 
 
@@ -176,15 +176,18 @@ def quantize(bits: int, *, stochastic: bool = True) -> Quantize:
     """Constructs a codec that rounds each entry to one of `2**bits` levels.
 
     The scale of a leaf is the largest magnitude of its entries. The levels are evenly
-    spaced from minus the scale to plus the scale. A worker sends the level of each
-    entry in `bits` bits, and the scale once per leaf.
+    spaced from minus the scale to plus the scale. A worker sends the scale once per
+    leaf, and for each entry, the number of its level.
 
     With `stochastic=True`, each entry is rounded up or down at random, so that the
     result is correct on average. With `stochastic=False`, each entry is rounded to the
-    nearest level, which is biased but needs no random numbers. Rounding to the nearest
-    level also halves the mean squared error, if the entries are spread evenly between
-    the levels. Pass `stochastic=False` if you use error feedback or
-    `dj.compressed_gossip`, because both make up for the bias.
+    nearest level, which is biased but needs no random numbers. If the entries are
+    spread evenly over the range of the levels, `stochastic=False` has half the mean
+    squared error of `stochastic=True`.
+
+    Pass `stochastic=False` if you use error feedback, or gossip with
+    `dj.compressed_gossip`. Both methods send the rounding errors in later steps, and so
+    correct the bias.
 
     Args:
       bits: Number of bits per entry, from 2 to 8.
@@ -193,8 +196,8 @@ def quantize(bits: int, *, stochastic: bool = True) -> Quantize:
     References:
       Alistarh et al., "QSGD: Communication-Efficient SGD via Gradient Quantization and
       Encoding", NeurIPS 2017, Section 3.1. As in Section 4 of that paper, the scale is
-      the largest magnitude. Unlike in the paper, the levels include negative values, so
-      the sign needs no extra bit.
+      the largest magnitude. The paper rounds the magnitude of an entry, and sends the
+      sign separately. This codec rounds the signed value, so `bits` includes the sign.
 
     Example:
       >>> import decentral_jax as dj, jax, jax.numpy as jnp
@@ -216,10 +219,9 @@ def quantize(bits: int, *, stochastic: bool = True) -> Quantize:
 def cast(dtype: jax.typing.DTypeLike) -> Cast:
     """Constructs a codec that sends entries in another floating-point dtype.
 
-    When the payloads of all workers are averaged, their sum is computed in at least
-    float32, and the mean is rounded to `dtype`. If `dtype` has a small range, as
-    float16 does, finite numbers beyond that range are clipped instead of becoming
-    infinite.
+    To average the workers' payloads, the codec adds them in float32 or a wider dtype,
+    and rounds the mean to `dtype`. If `dtype` has a small range, as float16 does,
+    finite numbers beyond that range are clipped instead of becoming infinite.
 
     Example:
       >>> import decentral_jax as dj, jax, jax.numpy as jnp

@@ -43,7 +43,7 @@ class RandomBlock(Selection):
         return lax.dynamic_slice(window.reshape(-1), (offset,), (size,))
 
     def replace(self, key: jax.Array, x: jax.Array, payload: jax.Array) -> jax.Array:
-        """Returns `x` with the selected entries replaced by those of `payload`."""
+        """Returns `x` with the values of `payload` put at the selected positions."""
         if not x.size:
             return x
         start, size = self._block(key, x)
@@ -180,7 +180,7 @@ class RandomK(Selection):
         return x.reshape(-1)[self._positions(key, x)]
 
     def replace(self, key: jax.Array, x: jax.Array, payload: jax.Array) -> jax.Array:
-        """Returns `x` with the selected entries replaced by those of `payload`."""
+        """Returns `x` with the values of `payload` put at the selected positions."""
         return put(x.reshape(-1), self._positions(key, x), payload).reshape(x.shape)
 
     def _positions(self, key: jax.Array, x: jax.Array) -> jax.Array:
@@ -208,14 +208,15 @@ class RandomK(Selection):
 def random_block(ratio: float) -> RandomBlock:
     r"""Constructs a codec that sends one random block of entries from each leaf.
 
-    Let :math:`r \ge 1` be `ratio`. From a leaf of :math:`N` entries, a worker sends a
-    block of :math:`\lceil N / r \rceil` consecutive entries. The block starts at a
-    random entry. If it reaches the end of the leaf, it continues at the beginning. All
-    workers choose the same block, so they need not send positions, and one all-reduce
-    can average their payloads.
+    The argument `ratio`, written :math:`r`, must be at least 1. From a leaf of
+    :math:`N` entries, a worker sends a block of :math:`\lceil N / r \rceil` consecutive
+    entries. The block starts at a random entry. A block that reaches the end of the
+    leaf continues at the beginning of the leaf. All workers choose the same block, so
+    they need not send positions, and one all-reduce can average their payloads.
 
     This codec is meant for use with error feedback, which sends the omitted entries
-    later. The codec therefore does not scale up the block to compensate for them.
+    later. The entries of the block are sent unchanged: they are not multiplied by
+    :math:`r` to make up for the omitted ones.
 
     References:
       Xu & Huang, "Detached Error Feedback", ICML 2022, Definition 1 (random block-wise
@@ -233,16 +234,16 @@ def random_block(ratio: float) -> RandomBlock:
 def random_k(ratio: float) -> RandomK:
     r"""Constructs a codec that sends randomly chosen entries of each leaf.
 
-    Let :math:`r \ge 1` be `ratio`. From a leaf of :math:`N` entries, a worker sends
-    :math:`k = \lceil N / r \rceil` distinct entries. All workers choose the same
-    positions. `random_block` sends the same number of entries, but takes consecutive
-    ones, which is usually faster.
+    The argument `ratio`, written :math:`r`, must be at least 1. From a leaf of
+    :math:`N` entries, a worker sends :math:`k = \lceil N / r \rceil` distinct entries.
+    All workers choose the same positions. `random_block` sends the same number of
+    entries, but takes consecutive ones, which is usually faster.
 
-    To avoid shuffling the whole leaf, the codec cuts it into :math:`k` segments of
-    almost equal length, and draws one entry from each segment. The first segment starts
-    at a random entry, and the segments wrap around the end of the leaf. Every entry is
-    thus sent with probability :math:`k / N`, and the expected squared error for a leaf
-    :math:`x` is :math:`(1 - k / N) \|x\|^2`.
+    To draw distinct positions cheaply, the codec cuts the leaf into :math:`k` segments
+    of almost equal length, and draws one entry from each segment. The first segment
+    starts at a random entry, and the segments wrap around the end of the leaf. Because
+    of this random start, every entry is sent with the same probability, :math:`k / N`.
+    The expected squared error for a leaf :math:`x` is :math:`(1 - k / N) \|x\|^2`.
 
     References:
       Stich, Cordonnier & Jaggi, "Sparsified SGD with Memory", NeurIPS 2018.

@@ -142,11 +142,12 @@ def _first_largest_by_row(
 def top_one(ratio: float) -> TopOne:
     r"""Constructs a codec that sends the largest entry of each small group of entries.
 
-    Let :math:`r \ge 1` be `ratio`. A leaf of :math:`N` entries is divided into
-    :math:`M = \lceil N / r \rceil` groups. Group :math:`j` consists of the entries
-    :math:`j, j + M, j + 2M, \dots` of the flattened leaf. From each group, a worker
-    sends the entry of largest magnitude. If several entries are equally large, it sends
-    the first. NaN counts as the largest magnitude. The compression error satisfies
+    The argument `ratio`, written :math:`r`, must be at least 1. A leaf of :math:`N`
+    entries is divided into :math:`M = \lceil N / r \rceil` groups. Group :math:`j`
+    consists of the entries :math:`j, j + M, j + 2M, \dots` of the flattened leaf. From
+    each group, a worker sends the entry of largest magnitude. If several entries are
+    equally large, it sends the first. NaN counts as the largest magnitude. The
+    compression error satisfies
 
     .. math:: \|x - C(x)\|^2 \le (1 - 1 / \lceil r \rceil) \, \|x\|^2
 
@@ -154,8 +155,9 @@ def top_one(ratio: float) -> TopOne:
     smaller error. But `top_one` is usually faster, because it finds only the maximum of
     each group, instead of the largest entries of the whole leaf.
 
-    The payload holds the values and their positions within the groups. A position takes
-    1 byte for ratios up to 256, and at most 2 bytes for ratios up to 65,536.
+    The payload holds the values and their positions within the groups. A group has at
+    most :math:`\lceil r \rceil` entries. A position takes 1 byte if no group has more
+    than 256 entries. With larger groups of up to 65,536 entries, it takes 2 bytes.
 
     Example:
       >>> import decentral_jax as dj, jax, jax.numpy as jnp

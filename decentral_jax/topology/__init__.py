@@ -9,11 +9,12 @@ average of its own value and its neighbors' values. This averaging is also calle
   worker :math:`i` gives to the value of worker :math:`j`.
 - A matrix is *doubly stochastic* if no weight is negative, and every row and every
   column sums to one. Gossip with such a matrix does not change the mean of all values.
-- A *static* topology has the same matrix in every round. A *schedule* cycles through
-  several matrices, one per round, and their number is its *period*.
-- The *degree* of a worker is its number of neighbors. In a directed graph, the degree
-  is the number of workers that it sends to or the number that it receives from,
-  whichever is larger.
+- A *static* topology has the same matrix in every round. A *schedule* is a topology
+  that cycles through several matrices, one per round. The number of these matrices is
+  the schedule's *period*.
+- The *degree* of a worker is its number of neighbors. In a directed graph, a worker can
+  send to more neighbors than it receives from, or to fewer. Its degree is the larger of
+  the two counts.
 - The *spectral gap* is a number from 0 to 1. The larger it is, the faster gossip brings
   the values together.
 - :math:`I` is the identity matrix. :math:`11^T/n` is the matrix whose entries are all

@@ -18,14 +18,15 @@ def check_topology(
       topology: The topology or schedule to check.
       doubly_stochastic: Whether to require that gossip preserves the mean of the
         workers' values, and never increases their variance; see `Topology.is_stable`.
-        Every doubly stochastic matrix passes this check, and so do some matrices with
-        negative weights.
-      nonnegative: Whether to require that no weight is negative, and that every row and
-        every column sums to one.
+        Despite its name, this check accepts not only doubly stochastic matrices, but
+        also some matrices with negative weights.
+      nonnegative: Whether to require a matrix that is doubly stochastic in the strict
+        sense: no weight is negative, and every row and every column sums to one.
       symmetric: Whether to require a matrix that equals its transpose.
       static: Whether to reject a `TopologySchedule`.
       connected: Whether to require that the value of each worker can reach all other
-        workers. In a schedule, a value may travel over the edges of any round.
+        workers. For a schedule, the check combines the edges of all rounds into one
+        graph.
 
     Example:
       >>> import decentral_jax as dj

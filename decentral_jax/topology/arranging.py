@@ -25,8 +25,8 @@ def arranged(topology: Topology, seconds: ArrayLike, *, seed: int = 0) -> Topolo
       topology: A static topology. It is returned unchanged if no better order of the
         workers is found.
       seconds: An `[n, n]` matrix of positive numbers. Entry `[i, j]` is the time that a
-        message takes from worker `i` to worker `j`, and the diagonal is ignored. The
-        method `seconds` of `dj.planning.Network` returns such a matrix.
+        message takes from worker `i` to worker `j`, and the diagonal is ignored. You
+        can get such a matrix from `dj.planning.Network.seconds`.
       seed: Seed for the random search for an order of the workers. The search finds a
         good order, but not always the best one.
 

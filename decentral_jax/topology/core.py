@@ -35,9 +35,10 @@ class Topology:
 
     Attributes:
       matrix: The mixing matrix `W`, a read-only float64 array of shape `[n, n]`. Row
-        `i` holds the weights that worker `i` applies to each worker's value. All rows
-        or all columns must sum to one, with a tolerance of 1e-6. The constructor
-        adjusts the weights so that these sums are one to float64 precision.
+        `i` holds the weights that worker `i` applies to each worker's value. Either
+        every row or every column must sum to one, or both, with a tolerance of 1e-6.
+        The constructor then adjusts the weights, so that these sums differ from one
+        only by float64 rounding errors.
       name: Name of the topology in `repr` and in plots.
 
     Example:
@@ -93,11 +94,12 @@ class Topology:
 
     @functools.cached_property
     def is_stable(self) -> bool:
-        """Whether gossip preserves the mean, and never increases the values' variance.
+        """Whether gossip keeps the workers' mean, and never increases their variance.
 
         This is the case if all rows and columns sum to one, and the largest singular
-        value of `W` is at most 1. Every doubly stochastic matrix is stable. So are some
-        matrices with negative weights, which `dj.topology.fastest_mixing` can return.
+        value of `W` is at most 1. Every doubly stochastic matrix is stable. Some
+        matrices with negative weights are stable, too; `dj.topology.fastest_mixing` can
+        return such a matrix.
         """
         if self.is_doubly_stochastic:
             return True
@@ -133,12 +135,12 @@ class Topology:
 
     @functools.cached_property
     def second_eigenvalue(self) -> float:
-        """The second largest absolute value of an eigenvalue of `W`, capped at 1.
+        """The absolute value of the second entry of `eigenvalues`, capped at 1.
 
         If `W` is doubly stochastic, a smaller number means that the workers agree
-        sooner. Each round multiplies the distance of their values from the mean by some
-        factor. For the worst initial values, the long-run average of that factor is
-        `second_eigenvalue`.
+        sooner. In the long run, each round multiplies the distance between the workers'
+        values and their mean by about this number. For some initial values, the
+        distance shrinks faster.
         """
         if self.num_workers == 1:
             return 0.0
@@ -172,14 +174,14 @@ class Topology:
     def max_degree(self) -> int:
         """Largest number of neighbors that any one worker sends to or receives from.
 
-        The two directions are counted separately, and the larger count is used.
+        Sending and receiving are counted separately, and the larger count is used.
         """
         off_diagonal = (self.matrix != 0) & ~np.eye(self.num_workers, dtype=bool)
         return int(max(off_diagonal.sum(0).max(), off_diagonal.sum(1).max()))
 
     @functools.cached_property
     def diameter(self) -> int:
-        """Number of edges on a shortest path between the two most distant workers."""
+        """Largest number of hops that a value needs from one worker to another."""
         import networkx as nx
 
         if not self.is_connected:
@@ -241,8 +243,8 @@ class Topology:
 class TopologySchedule:
     """A time-varying topology: round `t` uses `topologies[t % period]`.
 
-    The graph of a single round may be disconnected. But algorithms require that the
-    edges of all rounds of a period, taken together, connect all workers.
+    The graph of a single round may be disconnected. But for use in an algorithm, the
+    edges of all rounds must combine into a connected graph.
 
     Attributes:
       topologies: One topology per round, all with the same number of workers.
@@ -331,7 +333,7 @@ class TopologySchedule:
 
     @functools.cached_property
     def is_connected(self) -> bool:
-        """Whether each worker can reach all others over the edges of all rounds."""
+        """Whether the combined edges of all rounds link each worker to all others."""
         import networkx as nx
 
         graphs = [topology.graph for topology in self.topologies]
@@ -339,20 +341,22 @@ class TopologySchedule:
 
     @functools.cached_property
     def second_eigenvalue(self) -> float:
-        r"""A factor that says how fast gossip brings the workers' values together.
+        r"""A factor that is smaller the faster gossip brings the values together.
 
-        It is the average factor by which a round multiplies the distance of the values
-        from their mean. For a period with the matrices :math:`W_1, \dots, W_P`, the
-        factor is
+        Suppose that a period has the doubly stochastic matrices
+        :math:`W_1, \dots, W_P`. One period then multiplies the distance between the
+        values and their mean by at most :math:`\|W_P \cdots W_1 - 11^T/n\|_2`. The
+        factor is the corresponding number per round:
 
         .. math:: \|W_P \cdots W_1 - 11^T/n\|_2^{1/P}
 
-        The norm is the largest singular value, so the factor describes the worst case.
-        The factor is 0 if one period computes the exact mean.
+        Here, the norm of a matrix is its largest singular value. The factor is 0 if one
+        period computes the exact mean.
 
-        If any matrix is not doubly stochastic, gossip need not converge to the mean.
-        For such a schedule, the norm in the formula is replaced by the second largest
-        absolute value of an eigenvalue of :math:`W_P \cdots W_1`.
+        If one of the matrices is not doubly stochastic, gossip might not converge to
+        the mean. For such a schedule, take the absolute values of the eigenvalues of
+        :math:`W_P \cdots W_1`. The second largest of them replaces the norm in the
+        formula.
         """
         matrices = [topology.matrix for topology in self.topologies]
         if not self.is_column_stochastic:
@@ -372,7 +376,8 @@ class TopologySchedule:
     def plot(self, axes: "Sequence[Axes] | None" = None) -> "Sequence[Axes]":
         """Draws the rounds side by side in a new figure, and returns its axes.
 
-        To draw on your own axes instead, pass one per round as `axes`.
+        To draw in your own figure, pass a list with one matplotlib `Axes` object per
+        round as `axes`.
         """
         import matplotlib.pyplot as plt
 

@@ -34,24 +34,25 @@ def from_graph(
     - "metropolis": The weight is :math:`1 / (1 + \max(d_i, d_j))`, which is known as
       the Metropolis-Hastings weight.
     - "max_degree": The weight is :math:`1 / (1 + \max_k d_k)`, the same for all edges.
-    - "given": The weight is the attribute "weight" of the edge. In a directed graph, it
-      is read from the edge `(j, i)`, which leads from the sender to the receiver.
-    - "push": The weight is :math:`1 / (1 + d_j)`, where :math:`d_j` counts only the
+    - "given": The weight is the attribute "weight" of the edge. In a directed graph,
+      this is the edge `(j, i)` from the sender :math:`j` to the receiver :math:`i`.
+    - "push": The weight is :math:`1 / (1 + s_j)`, where :math:`s_j` is the number of
       workers to which :math:`j` sends. Each worker thus splits its value evenly among
       itself and its receivers. The columns of the matrix sum to one, but the rows need
       not. Use these weights with `dj.sgp`.
 
-    With the first three choices, each worker's weight for its own value is chosen so
-    that its row sums to one.
+    Except with "push", each worker gives the remaining weight to its own value, so that
+    each row of the matrix sums to one.
 
     Args:
       graph: A networkx graph with a path from each node to every other. For a directed
         graph, `weights` must be "given" or "push".
       weights: "metropolis", "max_degree", "given", or "push".
       nodes: All nodes of the graph, in the order in which they become workers 0, 1, 2,
-        and so on. The default is `list(graph)`, the order in which the nodes were added
-        to the graph, so node 0 need not become worker 0. If the nodes are the numbers 0
-        to 7, pass `range(8)` to make node `i` worker `i`.
+        and so on. By default, the order is that of `list(graph)`, in which the nodes
+        were added to the graph. Node 0 might therefore not become worker 0. If the
+        nodes are the numbers 0 to 7, pass `range(8)` so that each node's number is its
+        worker's index.
 
     Example:
       >>> import decentral_jax as dj, networkx as nx
@@ -105,9 +106,10 @@ def from_matrix(matrix: ArrayLike) -> Topology:
     """Returns the topology that has your own mixing matrix.
 
     Row `i` of the matrix holds the weights that worker `i` applies to each worker's
-    value. All rows or all columns must sum to one, and each worker's value must be able
-    to reach all other workers. Negative weights are allowed only if the matrix is
-    stable, as `Topology.is_stable` defines it.
+    value. Either every row or every column must sum to one, or both. The nonzero
+    weights are the edges of the graph, and a path of edges must lead from each worker
+    to every other. Negative weights are allowed only if the matrix is stable, as
+    `Topology.is_stable` defines it.
 
     Example:
       >>> import decentral_jax as dj

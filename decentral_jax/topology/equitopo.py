@@ -19,27 +19,29 @@ DRAWS = 100
 def equi_static(
     n: int, shifts: int, *, directed: bool = False, seed: int = 0
 ) -> Topology:
-    r"""Returns EquiStatic, a random graph that needs few neighbors to mix fast.
+    r"""Returns EquiStatic, a sparse random graph on which workers agree quickly.
 
-    Let :math:`M` be `shifts`. The function draws :math:`M` distances
-    :math:`u_1, \dots, u_M`, each between 1 and :math:`n - 1`. With `directed=True`,
-    every worker :math:`i` sends to worker :math:`(i + u) \bmod n` for each such
-    distance :math:`u`. Let :math:`S_u` be the permutation matrix that moves every value
-    :math:`u` workers ahead. The directed graph then has the mixing matrix
+    Let :math:`M` be `shifts`. The function draws :math:`M` random offsets
+    :math:`u_1, \dots, u_M` from the integers 1 to :math:`n - 1`. With `directed=True`,
+    every worker :math:`i` sends to worker :math:`(i + u) \bmod n` for each such offset
+    :math:`u`. Let :math:`S_u` be the permutation matrix that moves the value of each
+    worker :math:`i` to worker :math:`(i + u) \bmod n`. The directed graph then has the
+    mixing matrix
 
     .. math:: W = \frac1M \sum_m \Bigl(\frac{n-1}{n} S_{u_m} + \frac1n I\Bigr).
 
-    The undirected graph has the matrix :math:`(W + W^T) / 2`. To keep the same spectral
-    gap with more workers, :math:`M` only has to grow like :math:`\log n`.
+    The undirected graph has the matrix :math:`(W + W^T) / 2`. To keep the spectral gap
+    from shrinking as you add workers, it is enough to increase :math:`M` in proportion
+    to :math:`\log n`.
 
     Args:
       n: Number of workers.
-      shifts: :math:`M`, number of random distances. Each worker sends up to `shifts`
+      shifts: :math:`M`, number of random offsets. Each worker sends up to `shifts`
         messages per round, or up to twice as many if the graph is undirected.
       directed: Whether to return the directed graph. The paper calls the directed graph
         D-EquiStatic, and the undirected graph U-EquiStatic.
-      seed: Seed for the distances. The function draws 100 sets of distances, and uses
-        the set with the largest spectral gap.
+      seed: Seed for the offsets. The function draws 100 sets of offsets, and uses the
+        set with the largest spectral gap.
 
     References:
       Song et al., "Communication-Efficient Topologies for Decentralized Learning with
@@ -71,33 +73,37 @@ def one_peer_equi(
 ) -> TopologySchedule:
     r"""Returns EquiDyn, a schedule with at most one message per worker per round.
 
-    Each round has a random distance :math:`u` between 1 and :math:`n - 1`. With
-    `directed=True`, every worker :math:`i` sends to worker :math:`(i + u) \bmod n`. Let
-    :math:`S_u` be the permutation matrix that moves every value :math:`u` workers
-    ahead. With :math:`\eta` for `eta`, the mixing matrix of the round is
+    For each round, the function draws a random offset :math:`u` from the integers 1 to
+    :math:`n - 1`. With `directed=True`, every worker :math:`i` sends to worker
+    :math:`(i + u) \bmod n`. Let :math:`S` be the permutation matrix that moves each
+    value from its sender to its receiver. The mixing matrix of the round is
 
     .. math::
-       W_t = (1 - \eta) I + \eta \Bigl(\frac{n-1}{n} S_u + \frac1n I\Bigr).
+       W_t = (1 - \eta) I + \eta \Bigl(\frac{n-1}{n} S + \frac1n I\Bigr).
 
-    In the undirected graph, workers that are :math:`u` places apart form pairs, and
-    :math:`S_u` instead swaps the two values of each pair. The pairs are formed one by
-    one, starting at a random worker, and some workers may remain without a partner.
+    Here, :math:`\eta` is the argument `eta`.
+
+    With `directed=False`, the workers form pairs, and the two workers of a pair send to
+    each other. To form the pairs, the function visits the workers in order, starting at
+    a random one. It pairs worker :math:`i` with worker :math:`(i + u) \bmod n` if
+    neither has a partner yet. A worker that is left without a partner keeps its own
+    value.
 
     Args:
       n: Number of workers.
       rounds: Number of rounds after which the schedule repeats. With more than two
-        workers, it must be at least 2. If all rounds together do not connect all
-        workers, the whole schedule is drawn again.
+        workers, it must be at least 2. The edges of all rounds must combine into a
+        connected graph; if they do not, the function samples all rounds again.
       directed: Whether to return the directed graph. The paper calls the directed graph
         OD-EquiDyn, and the undirected graph OU-EquiDyn.
       eta: :math:`\eta`, in (0, 1]. A worker gives the weight :math:`\eta (n - 1) / n`
         to the value that it receives, and the remaining weight to its own value.
-      seed: Seed for the distances and pairs.
+      seed: Seed for the offsets and pairs.
 
     References:
-      Song et al., NeurIPS 2022 (see `equi_static`). The paper draws each round's
-      distance from a list of :math:`M` distances. Here, that list holds all
-      :math:`n - 1` possible distances.
+      Song et al., NeurIPS 2022 (see `equi_static`). The paper picks each round's offset
+      from a fixed list of offsets. This function picks it from all :math:`n - 1`
+      possible offsets.
 
     Example:
       >>> import decentral_jax as dj

@@ -17,9 +17,10 @@ MAX_DIMENSION = 14
 def ring(n: int) -> Topology:
     """Returns a ring: worker `i` is joined to workers `i - 1` and `i + 1`, modulo `n`.
 
-    With three or more workers, each gives the weight 1/3 to its own value and to each
-    neighbor's. `ring(n).lazy(0.75)` instead gives 1/2 to a worker's own value and 1/4
-    to each neighbor's. The paper that introduced `dj.detag` uses the latter weights.
+    If `n` is at least 3, a worker takes the mean of three values: its own and those of
+    its two neighbors. `ring(n).lazy(0.75)` instead gives the weight 1/2 to the worker's
+    own value, and 1/4 to the value of each neighbor. Use this lazy ring to reproduce
+    the paper on the algorithm `dj.detag`.
 
     Example:
       >>> import decentral_jax as dj
@@ -70,7 +71,7 @@ def torus(rows: int, columns: int) -> Topology:
 
 
 def hypercube(dimension: int) -> Topology:
-    """Returns a hypercube, which joins workers whose indices differ in one bit.
+    """Returns a hypercube: the indices of two neighbors differ in exactly one bit.
 
     The graph has `2**dimension` workers. `dimension` can be at most 14.
 
@@ -120,8 +121,8 @@ def exponential(n: int) -> Topology:
 
     Worker `i` sends to worker `(i + 2^k) mod n` for every power of two `2^k` below `n`.
     It thus sends to `ceil(log2 n)` neighbors. All nonzero weights are equal. The matrix
-    is doubly stochastic, but with four or more workers it is not symmetric. As `n`
-    grows, the spectral gap shrinks only like `1/log n`.
+    is doubly stochastic, but with four or more workers it is not symmetric. The
+    spectral gap shrinks slowly as `n` grows, roughly in proportion to `1/log n`.
 
     References:
       Ying et al., "Exponential Graph is Provably Efficient for Decentralized Deep

@@ -24,11 +24,12 @@ DRAWS = 100
 def one_peer_exponential(n: int) -> TopologySchedule:
     """Returns the one-peer exponential graph, with one message per worker per round.
 
-    Each worker sends to the worker that is 1 place ahead in round 0, 2 places ahead in
-    round 1, then 4, and so on. The schedule repeats after `K = ceil(log2 n)` rounds. In
-    round `t`, worker `i` thus sends to worker `(i + 2^(t mod K)) mod n`. All nonzero
-    weights are 1/2. If `n` is a power of two, `K` rounds compute the exact mean (Assran
-    et al., ICML 2019; Ying et al., NeurIPS 2021).
+    Worker `i` sends to worker `i + 1` in round 0, to `i + 2` in round 1, to `i + 4` in
+    round 2, and so on, modulo `n`. The schedule repeats after `K = ceil(log2 n)`
+    rounds. In round `t`, worker `i` thus sends to worker `(i + 2^(t mod K)) mod n`.
+    Each worker takes the mean of its own value and the value that it receives. If `n`
+    is a power of two, `K` rounds compute the exact mean (Assran et al., ICML 2019; Ying
+    et al., NeurIPS 2021).
 
     Example:
       >>> import decentral_jax as dj
@@ -42,10 +43,11 @@ def one_peer_exponential(n: int) -> TopologySchedule:
 
 
 def one_peer_ring(n: int) -> TopologySchedule:
-    """Returns a ring whose rounds alternate between its two directions.
+    """Returns a ring on which the workers send left and right in turn.
 
     Worker `i` sends to worker `i + 1` in even rounds, and to worker `i - 1` in odd
-    rounds, modulo `n`. All nonzero weights are 1/2.
+    rounds, modulo `n`. Each worker takes the mean of its own value and the value that
+    it receives.
 
     Example:
       >>> import decentral_jax as dj
@@ -62,9 +64,9 @@ def random_matching(n: int, rounds: int = 16, *, seed: int = 0) -> TopologySched
     In each round, the workers are divided into random pairs, and each pair averages its
     values with weights of 1/2. If `n` is odd, one worker keeps its own value.
 
-    The schedule repeats after `rounds` rounds. If the pairs of all these rounds
-    together do not connect all workers, the whole schedule is drawn again. With more
-    than two workers, `rounds` must be at least 2.
+    The schedule repeats after `rounds` rounds. The pairs of all rounds must combine
+    into a connected graph; if they do not, the function samples new pairs for all
+    rounds. With more than two workers, `rounds` must be at least 2.
 
     References:
       Boyd et al., "Randomized Gossip Algorithms", IEEE Trans. Inf. Theory, 2006; Lian
@@ -85,10 +87,11 @@ def random_matching(n: int, rounds: int = 16, *, seed: int = 0) -> TopologySched
 
 
 def base_graph(n: int, k: int) -> TopologySchedule:
-    """Returns a schedule that computes the exact mean in few rounds, for any `n`.
+    """Returns a sequence of graphs that computes the exact mean, for any `n`.
 
     Each worker has at most `k` neighbors per round. After one period, every worker has
-    the exact mean. The paper below calls this schedule the Base-(k+1) graph.
+    the exact mean. The period grows only logarithmically with `n`. The paper below
+    calls this schedule the Base-(k+1) graph.
 
     References:
       Takezawa et al., "Beyond Exponential Graph: Communication-Efficient Topologies for
@@ -124,9 +127,9 @@ def base_graph(n: int, k: int) -> TopologySchedule:
 def schedule(topologies: Sequence[Topology]) -> TopologySchedule:
     """Returns a custom time-varying topology: round `t` uses `topologies[t % period]`.
 
-    The edges of all rounds, taken together, must connect all workers, but those of one
-    round need not. Make a disconnected round with `Topology(matrix)`, because
-    `from_matrix` rejects it.
+    The edges of all rounds, taken together, must connect all workers. The graph of a
+    single round may be disconnected. `from_matrix` rejects a disconnected graph, so
+    create such a graph with `Topology(matrix)`.
 
     Example:
       >>> import decentral_jax as dj

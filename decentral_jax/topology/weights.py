@@ -15,12 +15,13 @@ NEGLIGIBLE = 1e-5
 
 
 def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topology:
-    r"""Returns a topology on the same edges with the weights that mix fastest.
+    r"""Optimizes the weights of a topology, so that the workers agree fastest.
 
-    The weights maximize the spectral gap under the constraints below. Let
-    :math:`\lambda_n` be the smallest eigenvalue of the new matrix :math:`W`, and let
-    :math:`m` be `min_eigenvalue`. The function uses the package cvxpy, which you must
-    install, to solve this problem for the weights of the edges:
+    The function returns a new topology, and adds no edges. The new weights maximize the
+    spectral gap under the constraints below. Let :math:`\lambda_n` be the smallest
+    eigenvalue of the new matrix :math:`W`, and let :math:`m` be `min_eigenvalue`. You
+    must install the package cvxpy, with which the function solves the following
+    problem:
 
     .. math::
        \min_W \|W - 11^T/n\|_2 \quad \text{subject to} \quad
@@ -29,15 +30,16 @@ def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topol
     A worker's weight for its own value may become negative, as it does for the center
     of the star in the example. Edges whose best weight is 0 are dropped.
 
-    With the default `min_eigenvalue`, :math:`\lambda_n` can be near -1. That is fine
-    for `dj.mix`, for `dj.accelerated_mix`, and for `dj.d_psgd` with
+    With the default `min_eigenvalue`, :math:`\lambda_n` can be near -1. The workers'
+    values can then oscillate around their mean from round to round. That does no harm
+    in `dj.mix`, in `dj.accelerated_mix`, or in `dj.d_psgd` with
     `order="adapt_then_combine"`. Other algorithms may need a larger `min_eigenvalue`.
     For example:
 
-    - `dj.d_psgd` with its default `order` can diverge. If all workers run plain SGD on
-      the same quadratic loss, training is stable only if
-      :math:`\gamma L < 1 + \lambda_n`. Here, :math:`\gamma` is the learning rate, and
-      :math:`L` is the largest curvature of the loss.
+    - With its default order, "combine_then_adapt", `dj.d_psgd` needs a very small
+      learning rate :math:`\gamma` if :math:`\lambda_n` is near -1. Suppose that all
+      workers run plain SGD on the same quadratic loss, whose largest curvature is
+      :math:`L`. Training then converges only if :math:`\gamma L < 1 + \lambda_n`.
     - `dj.d2` requires :math:`\lambda_n > -1/3`.
     - If :math:`\lambda_n` is near -1, algorithms that estimate the mean gradient by
       gossip, such as `dj.dsgt`, need a small learning rate.
@@ -48,8 +50,8 @@ def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topol
     Args:
       topology: A static, symmetric topology. The function uses its edges, and replaces
         their weights.
-      min_eigenvalue: :math:`m`, the smallest value that an eigenvalue of :math:`W` may
-        have, in [-1, 1).
+      min_eigenvalue: :math:`m`, a lower bound on the eigenvalues of :math:`W`. The
+        bound must be in [-1, 1).
 
     Example:
       >>> import decentral_jax as dj
@@ -84,11 +86,11 @@ def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topol
 
 
 def reweighted(topology: Topology, shares: ArrayLike) -> Topology:
-    r"""Returns a topology with new weights, so that gossip computes a weighted mean.
+    r"""Returns a topology on which gossip computes a weighted mean of your choice.
 
     Pass the result to `dj.mix` if some workers should count more than others, for
-    example because they hold more data. Let :math:`b_i` be the *share* of worker
-    :math:`i`, its weight in the mean. Let :math:`W` be the mixing matrix of `topology`.
+    example because they hold more data. The weight :math:`b_i` of worker :math:`i` in
+    this mean is called its *share*. Let :math:`W` be the mixing matrix of `topology`.
     The new matrix :math:`H` follows the Metropolis-Hastings rule (Metropolis et al.,
     1953; Hastings, 1970):
 
@@ -97,12 +99,12 @@ def reweighted(topology: Topology, shares: ArrayLike) -> Topology:
     Each diagonal entry is chosen so that its row sums to one. Gossip with :math:`H`
     leaves the weighted mean :math:`\sum_i b_i x_i` of the values :math:`x_i` unchanged.
     Once the workers agree, they therefore all hold this mean. If two neighbors have
-    different shares, :math:`H` is not doubly stochastic, so algorithms such as
-    `dj.d_psgd` reject it.
+    different shares, gossip with :math:`H` can change the unweighted mean. Algorithms
+    such as `dj.d_psgd` must preserve that mean, so they reject :math:`H`.
 
     If one round of `topology` gives the exact mean, the function does not use the rule
-    above. Every row of :math:`H` is then the vector :math:`b` of all shares, so that
-    one round gives the exact weighted mean.
+    above. Instead, it sets every row of :math:`H` to the vector :math:`b` of all
+    shares, so that one round gives the exact weighted mean.
 
     Args:
       topology: A static, symmetric, doubly stochastic topology.
