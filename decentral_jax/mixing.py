@@ -75,57 +75,59 @@ def mix(
 
     .. math:: x_i \leftarrow \sum_j W_{ij} x_j
 
-    If all entries of :math:`W` are :math:`1/n`, the round normally uses an all-reduce.
-    With any other matrix, and one device per worker, each worker sends its tree once to
-    each neighbor.
+    With one device per worker, each worker sends its tree once to each neighbor. A
+    matrix whose entries are all :math:`1/n` is an exception: it gives the plain mean,
+    which the round normally computes with an all-reduce.
 
     With `active`, some workers can skip the round. Let :math:`a_i` be 1 if worker
-    :math:`i` takes part, and 0 if it is missing. If a neighbor is missing, a worker
-    uses its own tree in place of that neighbor's tree, so that the mean over all
-    workers does not change. The round computes
+    :math:`i` takes part, and 0 if it is missing. A missing worker keeps its tree, and
+    each of its neighbors uses its own tree in place of the missing one. Nothing then
+    moves to or from the missing worker, so the mean over all workers does not change.
+    The round computes
 
     .. math:: x_i \leftarrow x_i + a_i \sum_j W_{ij} a_j (x_j - x_i)
 
     With `wire_dtype`, each worker sends a copy :math:`b_i` of its tree that is rounded
-    to that dtype. The worker then adds the weighted differences between the rounded
-    copies to its unrounded tree:
+    to that dtype. The worker subtracts its own copy from each neighbor's copy, and
+    weights these differences with :math:`W`. It adds the result to its unrounded tree:
 
     .. math:: x_i \leftarrow x_i + \sum_j W_{ij} (b_j - b_i)
 
     With this formula, the rounding of the copies does not change the mean over all
-    workers. However, the workers' trees can agree only up to the precision of
-    `wire_dtype`, which is 8 significant bits for bfloat16.
+    workers. However, even after many rounds, the workers' trees agree only up to the
+    precision of `wire_dtype`, which is 8 significant bits for bfloat16.
 
     For a float32 tree, `wire_dtype="bfloat16"` usually halves the bytes that are sent.
-    If the round is an all-reduce, the saving can be smaller, because sums are sent in
-    float32. For example, with eight workers on eight devices, such a round sends three
-    quarters as many bytes as without `wire_dtype`.
+    If the round is an all-reduce, the saving can be smaller. Unlike `dj.average`, the
+    round sends the resulting mean back to the workers in float32. With eight workers on
+    eight devices, for example, bfloat16 then saves only a quarter of the bytes.
 
     Args:
       tree: This worker's pytree of floating-point arrays.
       topology: A graph of workers from `dj.topology`, or a schedule of graphs that
-        change from round to round. The graph need not be connected. For example, you
-        can pass a single graph of a schedule, even if it only links workers in pairs.
+        change from round to round. The graph need not be connected. For example, it may
+        consist of separate pairs of workers.
       axis_name: Name of the worker axis. The size of this axis must be
         `topology.num_workers`.
-      step: If `topology` is a schedule, the number of the round, which selects the
-        graph. It must be an integer that is equal on all workers.
+      step: The number of the round, an integer that is equal on all workers. If
+        `topology` is a schedule, this number selects the graph.
       active: Whether this worker takes part in the round: a boolean, for example
-        `dj.sample_active(step, missing=2)`. None means that all workers take part. This
-        argument requires a symmetric, doubly stochastic topology. With each tree, a
-        worker then sends one extra scalar, which says whether it takes part. A missing
-        worker's values never affect other workers, even if they are NaN.
-      wire_dtype: A dtype with fewer bits in which to send the arrays, such as
-        "bfloat16". Only arrays with more bits than this dtype are rounded, and complex
-        arrays never are. This argument requires a stable topology, on which gossip
-        preserves the workers' mean and never increases their variance. Every doubly
-        stochastic topology is stable; to check another one, read `topology.is_stable`.
-        Note that "float16" overflows for values above 65504.
+        `dj.sample_active(step, missing=2)`. None means that all workers take part. If
+        you pass `active`, the mixing matrix must be symmetric, its rows must sum to 1,
+        and no entry may be negative. Every worker, even a missing one, then sends its
+        value of `active` along with its message. A missing worker's values never affect
+        other workers, even if they are NaN.
+      wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". Arrays of a
+        wider dtype are rounded to this dtype, except for complex arrays. If you pass
+        `wire_dtype`, `topology.is_stable` must be True. Stable means that gossip
+        preserves the mean of the workers' trees, and never increases their variance
+        across workers. All doubly stochastic topologies are stable. Note that "float16"
+        overflows for values above 65504.
 
     Returns:
-      A tree of the same shapes and dtypes. The sums are normally computed in at least
-      float32. If `wire_dtype` is None, however, an all-reduce can sum half-precision
-      arrays in their own dtype.
+      A tree of the same shapes and dtypes. The weighted average is computed in at least
+      float32, with one exception. In an all-reduce without `wire_dtype`, the devices
+      may add half-precision arrays in half precision.
 
     Example:
       >>> import decentral_jax as dj, jax, jax.numpy as jnp
@@ -170,10 +172,10 @@ def average(
     .. math:: x_i \leftarrow \frac1n \sum_j x_j
 
     With a `wire_dtype` such as "bfloat16", the arrays are rounded to that dtype, and
-    divided into one part per worker. Worker :math:`i` receives part :math:`i` of every
+    cut into one part per worker. Worker :math:`i` receives part :math:`i` of every
     worker's arrays, and averages these parts in at least float32. It then rounds the
-    mean to `wire_dtype`, and sends it to all workers. With one device per worker, this
-    takes as many bytes as an all-reduce in `wire_dtype`.
+    mean to `wire_dtype`, and sends it to all workers. With one device per worker, the
+    whole procedure sends as many bytes as `jax.lax.pmean` of arrays in `wire_dtype`.
 
     For bfloat16, each of the two roundings has a relative error of at most 0.4%. An
     error of that size can change a parameter more than a training step does. Therefore,
@@ -183,17 +185,17 @@ def average(
     Args:
       tree: This worker's pytree of arrays, such as gradients or metrics.
       axis_name: Name of the worker axis.
-      wire_dtype: A dtype with fewer bits in which to send the arrays, such as
-        "bfloat16". Floating-point arrays with more bits are rounded, and so are
-        integers and booleans. Complex arrays are not. The sums are computed in at least
-        float32, even for arrays that already have this dtype. With None, however, the
-        all-reduce can sum half-precision arrays in their own dtype.
+      wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". Arrays of a
+        wider floating-point dtype are rounded to this dtype. Integers and booleans are
+        first converted to floats, and then rounded, too. Complex arrays are not
+        rounded. If you pass `wire_dtype`, the mean is computed in at least float32. If
+        you do not, the devices may add half-precision arrays in half precision.
 
     Returns:
       The mean, equal on all workers, in a tree of the same shapes. Floating-point and
       complex dtypes do not change. The mean of integers or booleans is float32, or
-      float64 under `jax_enable_x64`. The mean of a boolean that is True on all workers
-      is exactly 1.
+      float64 under `jax_enable_x64`. If a boolean is True on all workers, its mean has
+      no rounding error, so you can test it with `== 1`.
 
     Example:
       >>> import decentral_jax as dj, jax, jax.numpy as jnp
@@ -230,35 +232,38 @@ def accelerated_mix(
     active: jax.Array | bool | None = None,
     wire_dtype: jax.typing.DTypeLike | None = None,
 ) -> Tree:
-    r"""Performs `rounds` rounds of accelerated gossip, which is gossip with momentum.
+    r"""Performs several rounds of accelerated gossip.
 
-    Let :math:`z_r` hold the trees of all workers after round :math:`r`, and let
-    :math:`W` be the mixing matrix of `topology`. Each round computes
+    Accelerated gossip is gossip with momentum: each round also continues part of the
+    previous round's move. The argument `rounds` is the number of rounds. Let
+    :math:`z_r` hold the trees of all workers after round :math:`r`, and let :math:`W`
+    be the mixing matrix of `topology`. Each round computes
 
     .. math::
        z_{r+1} = (1 + \eta) W z_r - \eta z_{r-1}, \qquad z_{-1} = z_0, \qquad
        \eta = \frac{1 - \sqrt{1 - \lambda^2}}{1 + \sqrt{1 - \lambda^2}}
 
-    Here, :math:`\lambda` is `topology.second_eigenvalue`, the second largest absolute
-    value of an eigenvalue of :math:`W`. Like plain gossip, accelerated gossip does not
-    change the mean over all workers.
+    Here, :math:`\eta` is the weight of the momentum, and :math:`\lambda` is
+    `topology.second_eigenvalue`. Among the absolute values of the eigenvalues of
+    :math:`W`, :math:`\lambda` is the second largest. Like plain gossip, accelerated
+    gossip does not change the mean over all workers.
 
-    In the long run, each round multiplies the workers' distance from their mean by
-    about :math:`\sqrt\eta`, compared with :math:`\lambda` for plain gossip. With the
-    spectral gap :math:`\delta = 1 - \lambda`, the workers need on the order of
-    :math:`1 / \sqrt\delta` rounds to agree, instead of :math:`1 / \delta`. In the first
-    rounds, however, the distance can be larger than with plain gossip, and can even
-    grow.
+    In the long run, a round of plain gossip shrinks the distance of the trees from
+    their mean to :math:`\lambda` times its size. Accelerated gossip shrinks it faster,
+    to about :math:`\sqrt\eta` times its size. Let :math:`\delta = 1 - \lambda` be the
+    spectral gap. The number of rounds until the workers agree grows like
+    :math:`1 / \delta` with plain gossip, but only like :math:`1 / \sqrt\delta` with
+    accelerated gossip. In the first rounds, however, accelerated gossip can be slower
+    than plain gossip, and can even move the trees away from their mean.
 
-    The topology must be static and symmetric, with a spectral gap above 0. It must also
-    be stable, which means that plain gossip preserves the workers' mean and never
-    increases their variance. Every doubly stochastic topology is stable; to check
-    another one, read `topology.is_stable`.
+    The topology must be a fixed graph, not a schedule. Its mixing matrix must be
+    symmetric, and `topology.spectral_gap` must be above 0. `topology.is_stable` must be
+    True, as it is for all doubly stochastic topologies.
 
     The arguments `tree`, `axis_name`, `active`, and `wire_dtype` mean the same as in
-    `dj.mix`. Each round usually sends as many bytes as `dj.mix`. If the rounds are
-    all-reduces, however, this function can send a half-precision tree as float32, which
-    takes more bytes.
+    `dj.mix`. Each round usually sends as many bytes as `dj.mix`. A matrix whose entries
+    are all :math:`1/n` is an exception. With that matrix and no `wire_dtype`, this
+    function sends a half-precision tree as float32, which takes more bytes.
 
     Example:
       >>> import decentral_jax as dj, jax, jax.numpy as jnp
@@ -289,15 +294,14 @@ def average_by_factors(
     r"""Returns the exact mean over all workers, using only the edges of the graph.
 
     The function performs one gossip round with each of the matrices
-    :math:`F_1, \dots, F_m` that `dj.topology.exact_factors` returns. Their product is
-    :math:`11^T / n`, the matrix whose entries are all :math:`1/n`, so the rounds
-    together give the mean:
+    :math:`F_1, \dots, F_m` that `dj.topology.exact_factors` returns. Every entry of the
+    product of these matrices is :math:`1/n`, so the rounds together give the mean:
 
-    .. math:: x \leftarrow F_m \cdots F_1 x, \qquad F_m \cdots F_1 = 11^T / n
+    .. math:: x \leftarrow F_m \cdots F_1 x, \qquad (F_m \cdots F_1)_{ij} = 1/n
 
-    The topology must be static, and connected by edges that go in both directions.
-    Half-precision arrays are sent as float32, because some of the matrices amplify
-    rounding errors.
+    The topology must be a fixed graph, not a schedule. Every worker must be able to
+    reach every other worker along two-way edges. Half-precision arrays are sent as
+    float32, because some of the matrices amplify rounding errors.
 
     Example:
       >>> import decentral_jax as dj, jax, jax.numpy as jnp

@@ -36,13 +36,14 @@ def check_method(
     """Checks that your algorithm takes the same steps as your NumPy version of it.
 
     The check trains a model of ten parameters with your algorithm `tx`. Each worker has
-    its own quadratic loss, and noisy gradients. After each step, the parameters must be
-    within `atol` of those that `rule`, your NumPy version, computes.
+    its own quadratic loss, and noisy gradients. Your NumPy version is the argument
+    `rule`. After each step, the parameters from `tx` and from `rule` may differ by at
+    most `atol`.
 
     The check runs first with all workers on one device, and then with the workers
-    divided evenly among as many devices as possible. Halfway through each of these
-    runs, the check copies the parameters and the optimizer's state to NumPy and back,
-    as saving and restoring a checkpoint would. It also checks that a step with bfloat16
+    divided evenly among as many devices as possible. Halfway through each run, the
+    check imitates saving and restoring a checkpoint: it converts the parameters and the
+    optimizer's state to NumPy arrays and back. It also checks that a step with bfloat16
     parameters leaves the dtypes of the parameters and of the state unchanged.
 
     Args:
@@ -50,27 +51,29 @@ def check_method(
       rule: Your NumPy version, a function `rule(gradient, x, steps)`. `x` holds the
         initial parameters of all `n` workers, with shape `[n, 10]`. The function call
         `gradient(step, worker, params)` returns one worker's gradient, where `step`
-        counts from 0. `rule` must return the initial parameters and those after each
-        step, in one array of shape `[steps + 1, n, 10]`.
+        counts from 0. `rule` must return one array of shape `[steps + 1, n, 10]`. Entry
+        `t` of this array holds the parameters after `t` steps, so entry 0 is `x`.
       num_workers: Number of workers `n`. For several axes of workers, pass a dictionary
         from their names to their sizes.
-      bytes_sent: The bytes per worker that you expect `dj.communication_costs` to
-        count. They are counted for the check's model, which has two float32 arrays of
-        shapes (4,) and (2, 3). If all steps send the same bytes, pass one number.
-        Otherwise, pass a list with one number for each step of the algorithm's
-        *period*, the number of steps after which its traffic repeats. If the traffic
-        never repeats, the list must cover all compared steps. With None, the bytes are
-        not checked.
+      bytes_sent: The number of bytes that you expect a worker to send per step. The
+        check counts the actual bytes with `dj.communication_costs`. The model in the
+        check has two float32 arrays of shapes (4,) and (2, 3). If all steps send the
+        same bytes, pass one number. If the messages follow a repeating pattern, pass a
+        list with the bytes of each step of the pattern. An example is `[0, 0, 70]` for
+        an exchange in every third step. The pattern includes who sends to whom. If no
+        pattern repeats, pass a list with `steps` numbers. With None, the bytes are not
+        checked.
       atol: Largest allowed difference between the parameters from `tx` and those from
         `rule`. Write `rule` in float64.
-      steps: Number of steps to compare, at least 2. The default is normally 26. If the
-        algorithm's period is longer than 26 steps, the default is two periods plus two
-        steps. If the traffic never repeats, the default can also exceed 26, so that it
-        covers every kind of exchange that occurs in the first 1,000 steps.
+      steps: Number of steps to compare, at least 2. The default is normally 26. The
+        default is larger if `tx` needs more than 26 steps to go through its pattern of
+        messages. For a pattern of `k` steps, it is then `2 * k + 2`. If no pattern
+        repeats, the check examines the first 1,000 steps, and `k` is the last step
+        whose messages differ from those of all earlier steps.
 
     Raises:
-      AssertionError: If `tx` and `rule` differ, if their parameters are not finite, or
-        if `tx` does not send `bytes_sent`.
+      AssertionError: If the results of `tx` and `rule` differ or are not finite, or if
+        the counted bytes differ from `bytes_sent`.
       TypeError: If a step changes a dtype.
 
     Example:

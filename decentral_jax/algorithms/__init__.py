@@ -8,8 +8,8 @@ optimizers that you can pass, see "Optimizers that work" in the
 The workers lie along a named JAX axis, the *worker axis*. The argument `axis_name` is
 its name, as in `jax.lax.pmean`. With `dj.Workers(n)`, leave `axis_name` at its default.
 
-The equations assume that `optimizer` is plain SGD, and that the arguments they do not
-mention keep their defaults. They use these symbols:
+In the equations, `optimizer` is plain SGD. If an argument does not appear in an
+equation, the equation assumes its default value. The equations use these symbols:
 
 - :math:`n` is the number of workers, and :math:`\gamma` is the learning rate.
 - :math:`x_i` and :math:`g_i` are the parameters and the gradient of worker :math:`i`.

@@ -27,10 +27,13 @@ def apam(
     r"""APAM: asynchronous training with AMSGrad, a variant of Adam.
 
     One central optimizer, the master, applies the workers' gradients one at a time,
-    even if they were computed at an older model. The master runs `dj.amsgrad`. To run
-    another optimizer in the same way, use `dj.asynchronous`. Both `dj.apam` and
-    `dj.asynchronous` only simulate asynchronous training: the workers still take each
-    step together.
+    even if a gradient is out of date. A gradient is out of date if the master has
+    changed the model since the worker received it. The master runs `dj.amsgrad`. To run
+    another optimizer in the same way, use `dj.asynchronous`.
+
+    Both `dj.apam` and `dj.asynchronous` only simulate asynchronous training. All
+    workers compute a gradient for every call of `update`, and the master uses just one
+    of these gradients.
 
     Args:
       learning_rate: :math:`\gamma`, a number or a schedule.

@@ -44,15 +44,17 @@ def ef_sgd(
 ) -> Optimizer:
     r"""SGD with error feedback.
 
-    Each worker adds its residual to its update, sends the compressed sum, and keeps the
-    rest as its new residual (:math:`x \leftarrow x - \frac1n \sum_i C(p_i)`, where
-    :math:`p_i = e_i + \gamma g_i` and :math:`e_i \leftarrow p_i - C(p_i)`). See
-    `dj.error_feedback`.
+    Each worker compresses its update, and adds what the compressor leaves out to its
+    next update. The part that was left out is the residual :math:`e_i`. In each step, a
+    worker computes :math:`p_i = e_i + \gamma g_i`, and sends :math:`C(p_i)`. Its new
+    residual is :math:`p_i - C(p_i)`. All workers then take the step
+    :math:`x \leftarrow x - \frac1n \sum_i C(p_i)`. See `dj.error_feedback`.
 
     With a `period` above 1, the workers take local steps between exchanges, and the
-    shared model :math:`x` changes only at exchanges. By default, the model that you
-    evaluate lacks the steps since the last exchange. To include all steps, train for a
-    multiple of `period` steps, or pass `evaluate="averaged"`.
+    shared model :math:`x` changes only at exchanges. By default, `dj.eval_params`
+    returns :math:`x`, which does not include the steps taken since the last exchange.
+    To include these steps, train for a multiple of `period` steps, or pass
+    `evaluate="averaged"`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -60,9 +62,9 @@ def ef_sgd(
       compressor: :math:`C`, a compressor from `dj.compression`, which shortens what a
         worker sends.
       period: Number of steps between two exchanges.
-      feedback: A number in (0, 1]. A worker keeps this fraction of its residual for
-        later exchanges, and discards the rest. The residual is what compression has
-        left out.
+      feedback: A number in (0, 1]. After each exchange, a worker multiplies its
+        residual (what compression has left out) by this number. With 1, nothing is
+        discarded.
       evaluate: Which model `dj.eval_params` returns. With "shared", it returns the
         shared model :math:`x`. With "averaged", it returns :math:`x` plus the mean of
         the updates that the workers have not sent yet.
@@ -99,15 +101,19 @@ def def_sgd(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""Detached error feedback, DEF.
+    r"""DEF, detached error feedback: a variant of `dj.ef_sgd`.
 
-    Like `dj.ef_sgd`, but each worker computes its gradient at :math:`x - \lambda e_i`.
-    Here, :math:`\lambda` is `detach`. See `dj.error_feedback`.
+    Like `dj.ef_sgd`, but each worker computes its gradient as if part of its residual
+    had already been applied to the model. The residual :math:`e_i` is what compression
+    has left out so far. The gradient is computed at :math:`x - \lambda e_i`, where
+    :math:`x` is the shared model and :math:`\lambda` is `detach`. The name says that
+    this point is detached from the shared model. See `dj.error_feedback`.
 
-    With a `period` above 1, each exchange moves a worker to :math:`x - \lambda e_i`,
-    and the worker takes local steps from there. By default, the model that you evaluate
-    lacks the steps since the last exchange. To include all steps, train for a multiple
-    of `period` steps, or pass `evaluate="averaged"`.
+    With a `period` above 1, the workers take local steps between exchanges. An exchange
+    first updates :math:`x` and :math:`e_i`, and then sets the worker's parameters to
+    :math:`x - \lambda e_i`. By default, `dj.eval_params` returns :math:`x`, which does
+    not include the steps taken since the last exchange. To include these steps, train
+    for a multiple of `period` steps, or pass `evaluate="averaged"`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -117,9 +123,9 @@ def def_sgd(
       detach: :math:`\lambda`, in [0, 1]. A worker computes its gradient as if this
         fraction of its residual had already been applied to the shared model.
       period: Number of steps between two exchanges.
-      feedback: A number in (0, 1]. A worker keeps this fraction of its residual for
-        later exchanges, and discards the rest. The residual is what compression has
-        left out.
+      feedback: A number in (0, 1]. After each exchange, a worker multiplies its
+        residual (what compression has left out) by this number. With 1, nothing is
+        discarded.
       evaluate: Which model `dj.eval_params` returns. With "shared", it returns the
         shared model :math:`x`. With "averaged", it returns :math:`x` plus the mean of
         the updates that the workers have not sent yet.
@@ -156,12 +162,13 @@ def def_a_sgd(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""Detached error feedback with averaging, DEF-A.
+    r"""DEF-A: `dj.def_sgd` with a different model for evaluation.
 
-    Trains like `dj.def_sgd`, but the model to evaluate is
-    :math:`x - \frac1n \sum_i e_i`. `dj.eval_params` returns this model. Unlike
-    :math:`x`, it includes the updates that the workers have not sent yet. See
-    `dj.error_feedback`.
+    Trains like `dj.def_sgd`, but `dj.eval_params` returns a model that also includes
+    the updates that compression has held back. This model is
+    :math:`x - \frac1n \sum_i e_i`. Here, :math:`x` is the shared model, and the
+    residual :math:`e_i` is what worker :math:`i` has not sent yet. The residuals are
+    subtracted because they point uphill, like gradients. See `dj.error_feedback`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -171,9 +178,9 @@ def def_a_sgd(
       detach: :math:`\lambda`, in [0, 1]. A worker computes its gradient as if this
         fraction of its residual had already been applied to the shared model.
       period: Number of steps between two exchanges.
-      feedback: A number in (0, 1]. A worker keeps this fraction of its residual for
-        later exchanges, and discards the rest. The residual is what compression has
-        left out.
+      feedback: A number in (0, 1]. After each exchange, a worker multiplies its
+        residual (what compression has left out) by this number. With 1, nothing is
+        discarded.
       seed: Seed for the compressor's random numbers.
       axis_name: Name of the worker axis.
 
@@ -206,8 +213,9 @@ def sparta(
 ) -> Optimizer:
     """Sparse parameter averaging, SPARTA.
 
-    After each step, the workers average a random selection of their parameters. This
-    algorithm is a special case of `dj.def_a_sgd` with `detach=1`.
+    After each step, the workers average a random selection of their parameters.
+    `dj.sparta` is implemented as `dj.def_a_sgd` with `detach=1` and a compressor that
+    selects entries.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -243,10 +251,10 @@ def demo(
 ) -> Optimizer:
     r"""Decoupled momentum, DeMo: workers exchange a small part of their momentum.
 
-    Each worker sends the strongest frequencies in a cosine transform of its momentum,
-    and subtracts them from that momentum. A cosine transform writes an array as a sum
-    of waves, with one coefficient per frequency. The strongest frequencies are those
-    with the largest coefficients in magnitude.
+    Each worker splits its momentum into frequencies with a cosine transform, sends the
+    strongest frequencies, and keeps the others as its momentum. A cosine transform
+    writes an array as a sum of waves, with one coefficient per frequency. The strongest
+    frequencies are those with the largest coefficients in magnitude.
 
     To find the frequencies, `dj.compression.cosine_top_k` cuts each array into
     rectangular tiles, and transforms each tile separately. Let :math:`m_i` be the
@@ -260,9 +268,8 @@ def demo(
        - \gamma\,\mathrm{sign}\Bigl(\sum_j C(m_j)\Bigr), \qquad
        m_i \leftarrow m_i - C(m_i).
 
-    The sum over :math:`j` is not a plain sum: for each frequency, the sum of the
-    workers' coefficients is divided by the number of workers that have sent that
-    frequency.
+    In this equation, the sum over :math:`j` stands for a mean. Each frequency is
+    averaged over only those workers that have sent it.
 
     Args:
       learning_rate: :math:`\gamma`, a number or a schedule.
@@ -297,14 +304,17 @@ def sgd_ia(
     detach: float | jax.Array = 0.3,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""SGD with iterate averaging: keeps a moving average of the parameters.
+    r"""SGD-IA: SGD that keeps a moving average of the parameters.
 
-    The optimizer updates a second set of parameters :math:`z`, and the model :math:`x`
-    is a moving average of :math:`z`
-    (:math:`z \leftarrow z - \gamma \frac1n \sum_i g_i`, and then
-    :math:`x \leftarrow x + (z - x) / r`). This algorithm compresses nothing. It
-    imitates the average behavior of `dj.def_sgd` with a compressor that sends a random
-    fraction :math:`1/r` of the entries. See `dj.iterate_averaging`.
+    The workers step along their mean gradient, and the model to evaluate is a moving
+    average of the resulting parameters. Each step first updates the parameters
+    :math:`z \leftarrow z - \gamma \frac1n \sum_i g_i`. It then updates their moving
+    average :math:`x \leftarrow x + (z - x) / r`, where :math:`r` is `ratio`.
+
+    This algorithm compresses nothing, and is meant for research on `dj.def_sgd`.
+    Suppose that the compressor of `dj.def_sgd` picks one in :math:`r` entries at
+    random. `dj.sgd_ia` imitates what `dj.def_sgd` then does on average over these
+    random picks. See `dj.iterate_averaging`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -340,12 +350,13 @@ def cser(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    """SGD with error reset, CSER: workers apply their compression errors locally.
+    """CSER, SGD with error reset: workers apply locally what they do not send.
 
     The workers average a compressed part of their updates, and each worker applies the
     rest of its update only to its own model. The sum of a worker's unsent parts is
-    called its error. Every `period` steps, the workers also compress and average their
-    errors. This averaging is called a reset. See `dj.error_reset`.
+    called its error. Every `period` steps, the workers also send a compressed part of
+    their errors. In its own model, each worker then replaces its part by the mean of
+    all workers' parts. This exchange is called a reset. See `dj.error_reset`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -383,11 +394,12 @@ def ef21(
 ) -> Optimizer:
     r"""EF21: workers send compressed changes of their gradients.
 
-    Each worker keeps an estimate :math:`h_i` of its gradient, sends the compressed
-    difference between the gradient and this estimate, and steps along the mean of all
-    workers' estimates (:math:`h_i \leftarrow h_i + C(g_i - h_i)`, and then
-    :math:`x \leftarrow x - \gamma \frac1n \sum_i h_i`). The estimate :math:`h_i` is the
-    sum of all messages that worker :math:`i` has sent. See `dj.gradient_differences`.
+    Each worker sends a compressed correction to an estimate of its gradient, and all
+    workers step along the mean of these estimates. The estimate :math:`h_i` is the sum
+    of all messages that worker :math:`i` has sent. The gradient :math:`g_i` itself is
+    not sent. Each step first updates the estimates:
+    :math:`h_i \leftarrow h_i + C(g_i - h_i)`. It then updates the model:
+    :math:`x \leftarrow x - \gamma \frac1n \sum_i h_i`. See `dj.gradient_differences`.
 
     EF21-SGDM is a variant for small batches. It applies EF21 to a moving average of the
     gradients. The last line of the example builds this variant.
@@ -429,12 +441,16 @@ def choco_sgd(
 ) -> Optimizer:
     r"""CHOCO-SGD: gossip in which workers send compressed changes of their models.
 
-    The workers estimate their neighbors' models from compressed messages, and move
-    toward these estimates (:math:`\hat X \leftarrow \hat X + C(X - \gamma G - \hat X)`,
-    and then :math:`X \leftarrow X - \gamma G + \zeta (W - I) \hat X`). Row :math:`i` of
-    :math:`\hat X` is the estimate of the model of worker :math:`i`: the sum of all
-    messages that this worker has sent. :math:`\zeta` is `consensus_rate`, and :math:`I`
-    is the identity matrix. See `dj.compressed_gossip`.
+    Each worker takes a gradient step, and moves toward estimates of its neighbors'
+    models, which it builds from compressed messages. Each message is the compressed
+    difference between a worker's model and the current estimate of that model. Adding
+    the message to the estimate updates the estimate.
+
+    Let :math:`\hat X` hold the estimates, one worker per row. Each step first updates
+    the estimates: :math:`\hat X \leftarrow \hat X + C(X - \gamma G - \hat X)`. It then
+    updates the models: :math:`X \leftarrow X - \gamma G + \zeta (W - I) \hat X`. Here,
+    :math:`\zeta` is `consensus_rate`, and :math:`I` is the identity matrix. See
+    `dj.compressed_gossip`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -442,11 +458,12 @@ def choco_sgd(
       topology: A graph of workers from `dj.topology`. Its mixing matrix is :math:`W`.
       compressor: A `dj.compression.Codec`, which compresses the difference between a
         worker's model and the estimate of that model.
-      consensus_rate: :math:`\zeta`, in (0, 1]: how far a worker moves toward its
-        neighbors. Stronger compression usually needs a smaller value.
-      order: When the workers exchange messages. With "adapt_then_combine", they
-        exchange after the optimizer's step. With "combine_then_adapt", they exchange
-        before it, so the exchange can run while the gradient is computed.
+      consensus_rate: :math:`\zeta`, a number in (0, 1]. It scales each worker's move
+        toward its neighbors' models: 1 gives the full move of a gossip round, and 0.1
+        gives a tenth of it. Stronger compression usually needs a smaller value.
+      order: When the workers gossip. With "adapt_then_combine", gossip uses the models
+        after the optimizer's step. With "combine_then_adapt", gossip uses the models
+        from before that step, and can therefore run while the gradient is computed.
       seed: Seed for the compressor's random numbers.
       axis_name: Name of the worker axis.
 
@@ -483,14 +500,17 @@ def beer(
 ) -> Optimizer:
     """BEER: compressed gossip for workers with different data.
 
-    Like `dj.dsgt`, but each worker sends only compressed changes of its model and its
-    tracker, as in `dj.choco_sgd`. A tracker is a worker's estimate of the mean gradient
-    of all workers. See `dj.compressed_tracking`.
+    Each worker steps along an estimate of the mean gradient, and both the models and
+    these estimates are averaged by compressed gossip. A worker's estimate of the mean
+    gradient is called its tracker, as in `dj.dsgt`. See `dj.compressed_tracking`.
 
-    From the compressed changes, the workers build approximate copies of the models and
-    trackers, and use these copies for gossip. `dj.beer` starts differently from the
-    paper. In the paper, the copies are still zero when they are first used. In
-    `dj.beer`, they already hold the compressed initial models and trackers.
+    As in `dj.choco_sgd`, gossip uses an approximate copy of each worker's model and
+    tracker. In each step, a worker sends the compressed differences between the true
+    values and their copies. These differences are then added to the copies.
+
+    `dj.beer` differs from the BEER paper in how the copies start. In the paper, the
+    copies are zero when gossip first uses them. In `dj.beer`, the copies then hold the
+    compressed initial models and trackers.
 
     MoTEF is a variant for noisy gradients. It applies BEER to a moving average of the
     gradients. The last line of the example builds this variant.
@@ -501,8 +521,9 @@ def beer(
       topology: A graph of workers from `dj.topology`.
       compressor: A `dj.compression.Codec`, which compresses the changes of a worker's
         model and of its tracker.
-      consensus_rate: How far a worker moves toward its neighbors, in (0, 1]. Stronger
-        compression usually needs a smaller value.
+      consensus_rate: A number in (0, 1]. It scales each worker's move toward its
+        neighbors' models: 1 gives the full move of a gossip round, and 0.1 gives a
+        tenth of it. Stronger compression usually needs a smaller value.
       seed: Seed for the compressor's random numbers.
       axis_name: Name of the worker axis.
 
@@ -545,25 +566,25 @@ def powersgd(
 ) -> Optimizer:
     """PowerSGD: workers send low-rank approximations of their gradients.
 
-    For each weight matrix, the workers approximate their mean gradient by a product of
-    two thin matrices, and use error feedback for what this product leaves out. Vectors
-    are sent uncompressed, and so are matrices for which the approximation would save no
-    bytes. The optimizer receives the approximate mean gradient :math:`g`, so any
-    momentum is applied after the averaging. See `dj.error_feedback` and
-    `dj.compression.low_rank`.
+    For each weight matrix, the workers approximate their mean gradient by the product
+    of two matrices with only `rank` columns each. Error feedback adds what this product
+    leaves out to the next gradient. Vectors are sent uncompressed, and so are matrices
+    for which the approximation would save no bytes. The optimizer receives the
+    approximate mean gradient :math:`g`, so any momentum is applied after the averaging.
+    See `dj.error_feedback` and `dj.compression.low_rank`.
 
     The example below applies momentum differently from the code of the paper's authors.
-    The example steps along the momentum :math:`m`, whereas their code by default steps
-    along :math:`g + m`.
+    In the example, the model moves along the momentum :math:`m`. In the authors' code,
+    it moves along :math:`g + m` by default.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
-      rank: Number of columns of each thin matrix. A higher rank usually gives a better
-        approximation, and costs more bytes.
-      feedback: A number in (0, 1]. A worker keeps this fraction of its residual for
-        later exchanges, and discards the rest. The residual is what compression has
-        left out.
+      rank: Number of columns of each of the two matrices. A higher rank usually gives a
+        better approximation, and costs more bytes.
+      feedback: A number in (0, 1]. After each exchange, a worker multiplies its
+        residual (what compression has left out) by this number. With 1, nothing is
+        discarded.
       axis_name: Name of the worker axis.
 
     References:

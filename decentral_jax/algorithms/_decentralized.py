@@ -41,8 +41,8 @@ def all_reduce_sgd(
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
-      wire_dtype: If given, a dtype with fewer bits in which to send the arrays, such as
-        "bfloat16".
+      wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". The workers then
+        round their arrays to this dtype before sending them.
       axis_name: Name of the worker axis.
 
     Example:
@@ -73,11 +73,11 @@ def d_psgd(
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
       topology: A graph of workers from `dj.topology`. Its mixing matrix is :math:`W`.
-      order: When the workers exchange their models. With "adapt_then_combine", they
-        exchange after the optimizer's step. With "combine_then_adapt", they exchange
-        before it, so the exchange can run while the gradient is computed.
-      wire_dtype: If given, a dtype with fewer bits in which to send the arrays, such as
-        "bfloat16".
+      order: When the workers gossip. With "adapt_then_combine", gossip uses the models
+        after the optimizer's step. With "combine_then_adapt", gossip uses the models
+        from before that step, and can therefore run while the gradient is computed.
+      wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". The workers then
+        round their arrays to this dtype before sending them.
       axis_name: Name of the worker axis.
 
     References:
@@ -107,25 +107,27 @@ def d2(
 ) -> Optimizer:
     r"""D2: gossip with a correction for workers with different data.
 
-    Like `dj.d_psgd`, but each worker uses its previous model and gradient to correct
-    for different data (:math:`X_{t+1} = W (2 X_t - X_{t-1} - \gamma (G_t - G_{t-1}))`).
-    The subscript :math:`t` counts the steps. See `dj.exact_diffusion`, which also says
-    which topologies work.
+    Like `dj.d_psgd`, but with a correction that keeps each model from drifting toward
+    the optimum of its worker's data. Each step computes
+    :math:`X_{t+1} = W (2 X_t - X_{t-1} - \gamma (G_t - G_{t-1}))`, where :math:`t`
+    counts the steps. If a worker's data add the same bias to two consecutive gradients,
+    this bias cancels in :math:`G_t - G_{t-1}`. See `dj.exact_diffusion`, which also
+    says which topologies work.
 
     Two options turn D2 into other published algorithms. With
-    `order="combine_then_adapt"`, you get EXTRA. With a `period` above 1, you get local
-    exact diffusion (LED). You cannot combine these two options.
+    `order="combine_then_adapt"`, you get the algorithm named EXTRA. With a `period`
+    above 1, you get local exact diffusion (LED). You cannot combine these two options.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
       topology: A graph of workers from `dj.topology`. Its mixing matrix is :math:`W`.
       period: Number of steps between two exchanges.
-      order: When the workers exchange their models. With "adapt_then_combine", they
-        exchange after the optimizer's step. With "combine_then_adapt", they exchange
-        before it, so the exchange can run while the gradient is computed.
-      wire_dtype: If given, a dtype with fewer bits in which to send the arrays, such as
-        "bfloat16".
+      order: When the workers gossip. With "adapt_then_combine", gossip uses the models
+        after the optimizer's step. With "combine_then_adapt", gossip uses the models
+        from before that step, and can therefore run while the gradient is computed.
+      wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". The workers then
+        round their arrays to this dtype before sending them.
       axis_name: Name of the worker axis.
 
     References:
@@ -153,22 +155,23 @@ def dsgt(
 ) -> Optimizer:
     r"""Distributed stochastic gradient tracking: workers estimate their mean gradient.
 
-    Each worker estimates the mean gradient by gossip, and steps along this estimate
-    (:math:`X' = W X - \gamma Y`, where :math:`Y' = W Y + G' - G`, and
-    :math:`Y_0 = G_0`). The estimate is called the worker's tracker, and :math:`Y` holds
-    one tracker per row. With `order="adapt_then_combine"`, the equations become
-    :math:`X' = W (X - \gamma Y)` and :math:`Y' = W (Y + G' - G)`. See
-    `dj.track_gradients`.
+    Each worker averages its model with its neighbors' models, and steps along its own
+    estimate of the mean gradient. The estimate is called the worker's tracker, and
+    :math:`Y` holds one tracker per row. In the first step, each tracker is the worker's
+    own gradient. The models follow :math:`X' = W X - \gamma Y`. The trackers are
+    averaged by gossip, too, and follow :math:`Y' = W Y + G' - G`. With
+    `order="adapt_then_combine"`, the equations become :math:`X' = W (X - \gamma Y)` and
+    :math:`Y' = W (Y + G' - G)`. See `dj.track_gradients`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
       topology: A graph of workers from `dj.topology`. Its mixing matrix is :math:`W`.
-      order: When the workers exchange their models. With "adapt_then_combine", they
-        exchange after the optimizer's step. With "combine_then_adapt", they exchange
-        before it, so the exchange can run while the gradient is computed.
-      wire_dtype: If given, a dtype with fewer bits in which to send the arrays, such as
-        "bfloat16".
+      order: When the workers gossip. With "adapt_then_combine", gossip uses the models
+        after the optimizer's step. With "combine_then_adapt", gossip uses the models
+        from before that step, and can therefore run while the gradient is computed.
+      wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". The workers then
+        round their arrays to this dtype before sending them.
       axis_name: Name of the worker axis.
 
     References:
@@ -200,25 +203,27 @@ def detag(
 ) -> Optimizer:
     r"""DeTAG: a variant of `dj.dsgt` for graphs on which gossip is slow.
 
-    Like `dj.dsgt`, but for each optimizer step, the workers compute :math:`R`
-    gradients, and perform :math:`R` rounds of gossip with momentum. Here, :math:`R` is
-    `rounds`. `dj.accelerated_mix` explains gossip with momentum. An iteration is one
-    call of `update`, and :math:`R` iterations form a phase. The parameters change only
-    in the last iteration of a phase. See `dj.accelerated_tracking`.
+    Like `dj.dsgt`, but one optimizer step uses several gradients per worker, and
+    equally many rounds of accelerated gossip. Both numbers equal :math:`R`, the
+    argument `rounds`. `dj.accelerated_mix` explains accelerated gossip. An iteration is
+    one call of `update`, and :math:`R` iterations form a phase. The parameters change
+    only in the last iteration of a phase. See `dj.accelerated_tracking`.
 
-    The paper proves a lower bound on the number of iterations that gossip algorithms
-    need to converge in the worst case. With the settings in the paper's proof, DeTAG
-    meets this bound, up to a logarithmic factor.
+    The paper proves a lower bound: on the hardest problems, no gossip algorithm can
+    converge in fewer than a certain number of iterations. The paper also proves that
+    DeTAG, with suitable settings, comes within a logarithmic factor of this bound.
 
-    Each worker averages its :math:`R` gradients, which reduces their noise, so try a
-    larger learning rate than for `dj.dsgt`. If you pass a learning rate schedule
-    directly as `optimizer`, the schedule advances once per iteration. Each phase then
-    uses the learning rate of its last iteration. A schedule inside an optax optimizer
-    instead advances once per phase.
+    Each worker averages its :math:`R` gradients, as if its batch were :math:`R` times
+    as large. Therefore, try a larger learning rate than for `dj.dsgt`. If you pass
+    `optimizer=schedule`, the learning rate schedule advances once per iteration. A
+    phase then uses the schedule's value at the end of that phase. If you pass
+    `optimizer=optax.sgd(schedule)`, or another optax optimizer, the schedule advances
+    once per phase.
 
     To tune `rounds`, start with :math:`\ln(n) / (6 \sqrt\delta)`, rounded up, where
-    :math:`\delta` is `topology.spectral_gap`. More rounds bring the workers' models
-    closer together, but the same number of iterations then gives fewer optimizer steps.
+    :math:`\delta` is `topology.spectral_gap`. A larger `rounds` brings the workers'
+    models closer together. It also makes each phase longer, so the optimizer steps less
+    often.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -228,8 +233,8 @@ def detag(
       when: When the gossip rounds take place. With "every_step", each iteration
         performs one round. With "phase_end", the last iteration of a phase performs all
         rounds, which needs less memory.
-      wire_dtype: If given, a dtype with fewer bits in which to send the arrays, such as
-        "bfloat16".
+      wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". The workers then
+        round their arrays to this dtype before sending them.
       axis_name: Name of the worker axis.
 
     References:
@@ -261,24 +266,26 @@ def defacto(
 ) -> Optimizer:
     r"""DeFacto: workers compute their exact mean gradient by exchanges with neighbors.
 
-    In each phase, the workers compute their exact mean gradient by :math:`m` rounds of
-    gossip, and then take one step (:math:`X \leftarrow X - \gamma F_m \cdots F_1 G`).
-    The topology determines :math:`m` and the matrices :math:`F_1, \dots, F_m`, which
-    hold the weights of the :math:`m` rounds.
+    The workers compute their exact mean gradient in several gossip rounds with
+    specially chosen weights, and then take one step. The topology determines the number
+    :math:`m` of these rounds, and their weight matrices :math:`F_1, \dots, F_m`. With
+    the workers' gradients as the rows of :math:`G`, the step is
+    :math:`X \leftarrow X - \gamma F_m \cdots F_1 G`.
 
-    A phase consists of several calls of `update`, which are called iterations. In each
-    of the first `rounds` iterations, a worker computes one gradient. The mean of these
-    gradients is the worker's row of :math:`G`. Each of the next :math:`m` iterations
-    performs one gossip round, and ignores the gradient that you pass. See
-    `dj.exact_phases`.
+    One such step takes several calls of `update`. Each call is an iteration, and
+    together they form a phase. In the first part of a phase, each worker averages its
+    own gradients over several iterations. The argument `rounds` sets the number of
+    these iterations. In the second part, each of :math:`m` iterations performs one
+    gossip round, and ignores the gradient that you pass. See `dj.exact_phases`.
 
-    The paper proves a lower bound on the number of iterations that gossip algorithms
-    need to converge in the worst case. It constructs DeFacto to show that this bound
-    can be reached.
+    The paper proves a lower bound: on the hardest problems, no gossip algorithm can
+    converge in fewer than a certain number of iterations. It constructs DeFacto to show
+    that this bound can be reached.
 
-    If you pass a learning rate schedule directly as `optimizer`, the schedule advances
-    once per iteration. Each phase then uses the learning rate of its last iteration. A
-    schedule inside an optax optimizer instead advances once per phase.
+    If you pass `optimizer=schedule`, the learning rate schedule advances once per
+    iteration. A phase then uses the schedule's value at the end of that phase. If you
+    pass `optimizer=optax.sgd(schedule)`, or another optax optimizer, the schedule
+    advances once per phase.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -311,15 +318,15 @@ def sgp(
 ) -> Optimizer:
     r"""Stochastic gradient push: gossip on graphs whose edges may go one way only.
 
-    The workers gossip over links that may go one way only, and divide by weights
-    :math:`w` to correct the scale of their models
-    (:math:`X \leftarrow P (X - \gamma G)` and :math:`w \leftarrow P w`, with gradients
-    computed at :math:`X / w`). Here, :math:`P` is the mixing matrix. The vector
-    :math:`w` has one entry per worker, and all its entries start at 1. The rows of
-    :math:`P` need not sum to 1, so gossip can scale a worker's model up or down. The
-    worker's entry of :math:`w` is scaled in the same way, so dividing by it restores
-    the model's scale. The parameters that your program sees are :math:`X / w`. See
-    `dj.push_sum`.
+    Each worker takes a gradient step, and gossips over links that may go one way only.
+    Let :math:`P` be the mixing matrix. Each step computes
+    :math:`X \leftarrow P (X - \gamma G)`. The rows of :math:`P` need not sum to 1, so
+    gossip can scale a worker's model up or down.
+
+    To undo this scaling, each worker keeps one number :math:`w_i`, which starts at 1.
+    Gossip scales these numbers in the same way as the models: :math:`w \leftarrow P w`.
+    Each worker divides its row of :math:`X` by its :math:`w_i`. Your program sees the
+    divided rows as its parameters, and computes its gradients there. See `dj.push_sum`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -352,26 +359,29 @@ def qg_dsgdm(
 ) -> Optimizer:
     r"""Decentralized SGD with quasi-global momentum, for workers with different data.
 
-    Each worker takes a step with momentum, gossips, and updates its momentum from how
-    far its model has moved (:math:`X' = W (X - \gamma (\beta M + G))`, and then
-    :math:`M' = \beta M + (1 - \beta) (X - X') / \gamma`). The matrix :math:`M` holds
-    each worker's momentum in one row, and :math:`\beta` is the argument `momentum`.
-    Ordinary momentum accumulates a worker's own gradients. Quasi-global momentum
-    instead accumulates how far the worker's model has moved in each step, including the
-    gossip round. The steps can become about :math:`1 / (1 - \beta)` times as long as in
-    plain SGD with the same learning rate. See `dj.quasi_global_momentum`.
+    Like `dj.d_psgd`, but with a momentum that follows the movement of the worker's
+    model instead of the worker's own gradients. This movement includes the effect of
+    gossip, so it also reflects the data of other workers.
+
+    Let :math:`M` hold each worker's momentum in one row, and let :math:`\beta` be the
+    argument `momentum`. Each step first updates the models:
+    :math:`X' = W (X - \gamma (\beta M + G))`. It then updates the momentum:
+    :math:`M' = \beta M + (1 - \beta) (X - X') / \gamma`. As with ordinary momentum, a
+    step can move the model about :math:`1 / (1 - \beta)` times as far as plain SGD with
+    the same learning rate. See `dj.quasi_global_momentum`.
 
     Args:
       learning_rate: :math:`\gamma`, a number or a schedule.
       topology: A graph of workers from `dj.topology`. Its mixing matrix is :math:`W`.
-      momentum: :math:`\beta`, the factor by which a step multiplies the momentum
-        :math:`M`, in [0, 1).
-      factor: The weight of the model's latest movement in :math:`M'`, in [0, 1]. The
-        old momentum gets the weight `1 - factor`. The equation shows the default, for
-        which `factor` is :math:`1 - \beta`.
+      momentum: :math:`\beta`, a number in [0, 1). It is the weight of the momentum in
+        the step's direction :math:`\beta M + G`.
+      factor: A number in [0, 1]. The new momentum is a weighted average: the model's
+        latest movement gets the weight `factor`, and the old momentum gets
+        `1 - factor`. The equation shows the default, for which `factor` is
+        :math:`1 - \beta`.
       nesterov: Whether the local step uses Nesterov momentum.
-      wire_dtype: If given, a dtype with fewer bits in which to send the arrays, such as
-        "bfloat16".
+      wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". The workers then
+        round their arrays to this dtype before sending them.
       axis_name: Name of the worker axis.
 
     References:

@@ -60,8 +60,8 @@ def local_sgd(
         default, all workers average together.
       fragments: Number of parts into which the model is divided. Each part is exchanged
         in a different step of the period, which lowers the peak traffic.
-      wire_dtype: If given, a dtype with fewer bits in which to send the arrays, such as
-        "bfloat16".
+      wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". The workers then
+        round their arrays to this dtype before sending them.
       axis_name: Name of the worker axis.
 
     References:
@@ -93,13 +93,17 @@ def scaffold(
 ) -> Optimizer:
     r"""SCAFFOLD: Local SGD with a correction for workers with different data.
 
-    Like `dj.local_sgd`, but each local step adds a correction :math:`c_i`, and each
-    exchange sets :math:`c_i \leftarrow c_i + (\bar x - x_i) / H`. Here, :math:`\bar x`
-    is the mean of the models, and :math:`H` is the period. The correction starts at 0,
-    and is added to the optimizer's update. With SGD, the correction counters the drift
-    of each model toward the optimum of its own worker's data. The correction is
-    computed from the steps of earlier periods, so it becomes inaccurate if the learning
-    rate changes quickly. See `dj.exact_diffusion`.
+    Like `dj.local_sgd`, but each worker adds a correction to its local steps, to keep
+    its model near the other models. If the workers' data differ, the models drift
+    apart, each toward the optimum of its worker's data. The correction counters this
+    drift if the optimizer is SGD.
+
+    The correction :math:`c_i` starts at 0, and is added to the optimizer's update. Each
+    exchange sets :math:`c_i \leftarrow c_i + (\bar x - x_i) / H`, where :math:`\bar x`
+    is the mean of the models, and :math:`H` is the period. The size of the correction
+    thus fits the learning rate of earlier periods. If the learning rate changes much
+    from one period to the next, the correction becomes inaccurate. See
+    `dj.exact_diffusion`.
 
     In this version of SCAFFOLD, all workers take part in every exchange. To exchange
     with neighbors only, use `dj.d2` with a `period`. If your optimizer is Adam, use
@@ -109,8 +113,8 @@ def scaffold(
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
       period: Number of steps between two exchanges.
-      wire_dtype: If given, a dtype with fewer bits in which to send the arrays, such as
-        "bfloat16".
+      wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". The workers then
+        round their arrays to this dtype before sending them.
       axis_name: Name of the worker axis.
 
     References:
@@ -138,20 +142,23 @@ def k_gt(
 ) -> Optimizer:
     """K-GT: local steps and gossip, with a correction for workers with different data.
 
-    The workers gossip every `period` steps, and each worker corrects its local steps so
-    that its model moves like its neighbors' models. To compute the correction,
-    neighbors also exchange the sums of their steps since the last exchange. With SGD,
-    the correction counters the drift of each model toward the optimum of its own
-    worker's data. `dj.d2` with the same `period` also corrects this drift, with half as
-    many bytes, but accepts fewer topologies. See `dj.local_tracking`.
+    Each worker adds a correction to its local steps, and gossips every `period` steps.
+    If the workers' data differ, the models drift apart, each toward the optimum of its
+    worker's data. The correction counters this drift if the optimizer is SGD. At each
+    exchange, neighbors also tell each other how far their models have moved during the
+    period. Each worker adjusts its correction to bring its own movement closer to
+    theirs.
+
+    `dj.d2` with a `period` also corrects the drift. It sends half as many bytes as
+    K-GT, but accepts fewer topologies. See `dj.local_tracking`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
       topology: A graph of workers from `dj.topology`.
       period: Number of steps between two exchanges.
-      wire_dtype: If given, a dtype with fewer bits in which to send the arrays, such as
-        "bfloat16".
+      wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". The workers then
+        round their arrays to this dtype before sending them.
       axis_name: Name of the worker axis.
 
     References:
@@ -182,18 +189,19 @@ def slowmo(
 ) -> Optimizer:
     r"""SlowMo: local steps, and an outer step with momentum after each period.
 
-    Every `period` steps, the workers average their changes, and apply the mean change
-    to the common model with momentum
-    (:math:`u \leftarrow \beta u + (z - \bar x) / \gamma`, and then
-    :math:`z \leftarrow z - \alpha \gamma u`). Here, :math:`z` is the common model,
-    :math:`\bar x` is the mean of the workers' models at the end of the period, and
-    :math:`u` is the momentum buffer. The factors :math:`\alpha` and :math:`\beta` are
-    `slow_rate` and `slow_momentum`. The symbol :math:`\gamma` stands for the mean
-    learning rate of the local steps in the period. If the learning rate is constant,
-    :math:`\gamma` cancels out of the two equations. See `dj.average_parameters`.
+    Every `period` steps, the workers compute the mean change of their models, and use
+    it for an outer step of SGD with momentum. Let :math:`z` be the common model from
+    which the period began, and :math:`\bar x` the mean of the workers' models at its
+    end. Let :math:`\gamma` be the mean learning rate of the period's local steps. The
+    outer step first updates its momentum:
+    :math:`u \leftarrow \beta u + (z - \bar x) / \gamma`. It then updates the common
+    model: :math:`z \leftarrow z - \alpha \gamma u`. Here, :math:`\alpha` is
+    `slow_rate`, and :math:`\beta` is `slow_momentum`. See `dj.average_parameters`.
 
-    SlowMo needs to know :math:`\gamma`, but cannot read a schedule that is inside an
-    optax optimizer. If your optimizer contains a schedule, also pass that schedule as
+    The outer step divides by :math:`\gamma` and then multiplies by it, so a constant
+    :math:`\gamma` cancels out. With a learning rate schedule, however, SlowMo needs to
+    know :math:`\gamma`. SlowMo cannot read a schedule that is inside an optax
+    optimizer. If your optimizer contains a schedule, also pass that schedule as
     `learning_rate`, as the example does.
 
     Args:
@@ -201,14 +209,14 @@ def slowmo(
         just a learning rate or a schedule.
       period: Number of steps between two exchanges.
       slow_momentum: :math:`\beta`, the momentum of the outer step, in [0, 1).
-      slow_rate: :math:`\alpha`, the learning rate of the outer step. If you pass a
-        schedule, it advances once per local step.
+      slow_rate: :math:`\alpha`, the learning rate of the outer step. You can also pass
+        a schedule. The schedule counts all steps of the run, not only the outer steps.
       learning_rate: If `optimizer` is an optax optimizer that contains a learning rate
         schedule, pass the same schedule here.
       fragments: Number of parts into which the model is divided. Each part is exchanged
         in a different step of the period, which lowers the peak traffic.
-      wire_dtype: If given, a dtype with fewer bits in which to send the arrays, such as
-        "bfloat16".
+      wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". The workers then
+        round their arrays to this dtype before sending them.
       axis_name: Name of the worker axis.
 
     References:
@@ -265,17 +273,18 @@ def diloco(
 ) -> Optimizer:
     r"""DiLoCo: local steps, and an outer optimizer for the workers' mean change.
 
-    Every `period` steps, an outer optimizer updates the common model from the workers'
-    mean change (:math:`z \leftarrow z + \mathrm{outer}(z - \frac1n \sum_i x_i)`, and
-    then :math:`x_i \leftarrow z`). Here, :math:`z` is the common model. The outer
-    optimizer treats the difference between :math:`z` and the workers' mean model as a
-    gradient. In the paper, workers run AdamW, and a period has several hundred steps.
-    See `dj.average_parameters`.
+    Every `period` steps, a second optimizer, the outer optimizer, uses the workers'
+    mean change to update the common model. Let :math:`z` be the common model from which
+    the period began. The outer optimizer treats :math:`z` minus the workers' mean model
+    as a gradient: :math:`z \leftarrow z + \mathrm{outer}(z - \frac1n \sum_i x_i)`. All
+    workers then continue from the new :math:`z`. In the paper, workers run AdamW, and a
+    period has several hundred steps. See `dj.average_parameters`.
 
-    The example below also shows the main ideas of three variants. Streaming DiLoCo
-    divides the model into parts, and sends the compressed change of each part while
-    training continues. In NoLoCo, the workers average in random pairs instead of all
-    together. In MuLoCo, the workers run the optimizer Muon instead of AdamW.
+    The example below also shows the main ideas of three variants. In Streaming DiLoCo,
+    the workers exchange one part of the model at a time. They compress their messages,
+    and keep training during the exchange. In NoLoCo, the workers average in random
+    pairs instead of all together. In MuLoCo, the workers run the optimizer Muon instead
+    of AdamW.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -289,16 +298,17 @@ def diloco(
       fragments: Number of parts into which the model is divided. Each part is exchanged
         in a different step of the period, which lowers the peak traffic.
       delay: Number of steps for which the workers keep training while the model, or one
-        of its parts, is being exchanged. It must be less than `period // fragments`.
-        The result of the exchange overwrites the progress of these steps, unless
-        `blend` keeps some of it.
+        of its parts, is being exchanged. `delay` must be less than
+        `period // fragments`. When the result of the exchange arrives, it overwrites
+        what the workers have learned in the meantime. To keep some of that progress,
+        set `blend`.
       blend: The fraction of its own parameters that a worker keeps when the new common
         model arrives, in [0, 1]. With 0, the common model replaces them completely.
       exchange: A transformation that averages the workers' changes, and so replaces the
-        all-reduce. For example, pass `dj.error_feedback` with a compressor. You cannot
+        all-reduce. For example, pass `dj.error_feedback(compressor)`. You cannot
         combine `exchange` with `topology` or `wire_dtype`.
-      wire_dtype: If given, a dtype with fewer bits in which to send the arrays, such as
-        "bfloat16".
+      wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". The workers then
+        round their arrays to this dtype before sending them.
       axis_name: Name of the worker axis.
 
     References:
@@ -348,29 +358,30 @@ def mll_sgd(
 ) -> Optimizer:
     r"""Multi-Level Local SGD: local steps for groups of workers with unequal speeds.
 
-    The workers average within groups, called hubs, every :math:`\tau` ticks (calls of
-    `update`), and the hubs gossip with each other every :math:`q \tau` ticks. Here,
-    :math:`\tau` is `tau`. In each tick, worker :math:`i` takes a step with probability
-    :math:`p_i`, which you set with `rates`. A probability below 1 simulates a slow
-    worker. Skipping steps saves no time, because every worker still computes a gradient
-    in every tick. See `dj.multi_level` and `dj.operating_rates`.
+    Workers average their models within groups, called hubs, and less often the hubs
+    gossip with each other. A tick is one call of `update`. The workers of a hub average
+    every `tau` ticks, and the hubs gossip every `q * tau` ticks.
 
-    If you pass a learning rate schedule directly as `optimizer`, the schedule advances
-    in every tick. A schedule inside an optax optimizer advances only when its worker
-    takes a step.
+    In each tick, worker :math:`i` takes a step with probability :math:`p_i`, and
+    otherwise skips the step. You set these probabilities with `rates`. A probability
+    below 1 simulates a slow worker. A skipped step saves no time, because the worker
+    still computes a gradient. See `dj.multi_level` and `dj.operating_rates`.
+
+    If you pass `optimizer=schedule`, the learning rate schedule advances in every tick.
+    A schedule inside an optax optimizer advances only when its worker takes a step.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
       hub_topology: The graph that says which hubs gossip with each other.
-      tau: :math:`\tau`, the number of ticks between two averages within a hub.
-      q: The hubs exchange with each other once for every `q` averages within a hub.
+      tau: The workers of a hub average their models every `tau` ticks.
+      q: Models are averaged between hubs `q` times less often than within a hub.
       rates: The probabilities :math:`p_i`, in (0, 1]. Pass one number for all workers,
         or a nested list with one row per hub and one number per worker.
       shares: The fraction of all data that each worker holds, as a nested list with one
-        row per hub. Each worker counts in its hub's average in proportion to its
-        fraction, and gossip between hubs preserves the weighted mean of the models.
-        None means equal fractions.
+        row per hub. These fractions weight the workers' models in a hub's average.
+        Gossip between hubs preserves the weighted mean of all models. None means equal
+        fractions.
       seed: Seed for the random choice of which workers take a step in each tick.
       hub_axis: Name of the axis of hubs.
       worker_axis: Name of the axis of the workers within a hub.
@@ -420,21 +431,21 @@ def hl_sgd(
 ) -> Optimizer:
     r"""Hierarchical Local SGD: averages often within groups, and rarely between them.
 
-    The workers average within groups, called hubs, every :math:`\tau` steps, and all
-    workers average together every :math:`q \tau` steps. Here, :math:`\tau` is `tau`. A
-    hub can be, for example, the devices of one machine. This algorithm is the special
-    case of `dj.mll_sgd` in which the graph of hubs is `dj.topology.complete` and no
-    worker skips a step. See `dj.multi_level`.
+    Workers average their models within groups, called hubs, and less often all workers
+    average together. The workers of a hub average every `tau` steps, and all workers
+    average every `q * tau` steps. A hub can be, for example, the devices of one
+    machine. `dj.mll_sgd` is a more general version, in which each hub exchanges only
+    with its neighbors in a graph. See `dj.multi_level`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
       num_hubs: Number of hubs, which is the size of `hub_axis`.
-      tau: :math:`\tau`, the number of steps between two averages within a hub.
-      q: The hubs exchange with each other once for every `q` averages within a hub.
+      tau: The workers of a hub average their models every `tau` steps.
+      q: Models are averaged between hubs `q` times less often than within a hub.
       shares: The fraction of all data that each worker holds, as a nested list with one
-        row per hub. Each worker counts in the averages in proportion to its fraction.
-        None means equal fractions.
+        row per hub. These fractions weight the workers' models in the averages. None
+        means equal fractions.
       hub_axis: Name of the axis of hubs.
       worker_axis: Name of the axis of the workers within a hub.
 
@@ -469,19 +480,24 @@ def mtgc(
     r"""MTGC: Hierarchical Local SGD with corrections for workers with different data.
 
     Like `dj.hl_sgd`, but each local step adds one correction for the drift of the
-    worker and one for the drift of its hub. A hub is a group of workers. Drift is the
-    movement of a model toward the optimum of the worker's or the hub's own data. See
+    worker and one for the drift of its hub. A hub is a group of workers. If the data
+    differ, each worker's model drifts toward the optimum of that worker's data.
+    Likewise, each hub's mean model drifts toward the optimum of that hub's data. See
     `dj.multi_level_correction`.
 
-    The drift of the workers within a hub is corrected only in part, and not at all if
-    `q` is 1. The corrections are computed from earlier steps, so they become inaccurate
-    if the learning rate changes quickly.
+    A worker's own correction restarts from 0 whenever all workers average together.
+    Until that correction has built up again, the drift within a hub is not fully
+    corrected. With `q=1`, it is not corrected at all, because every average includes
+    all workers.
+
+    The size of the corrections fits the learning rate of earlier steps. If the learning
+    rate changes much between two averages, the corrections become inaccurate.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
-      tau: :math:`\tau`, the number of steps between two averages within a hub.
-      q: The hubs exchange with each other once for every `q` averages within a hub.
+      tau: The workers of a hub average their models every `tau` steps.
+      q: Models are averaged between hubs `q` times less often than within a hub.
       hub_axis: Name of the axis of hubs.
       worker_axis: Name of the axis of the workers within a hub.
 

@@ -43,53 +43,61 @@ def send_less(
     different_data: bool = False,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""Sends about `ratio` times fewer bytes than an all-reduce, without new tuning.
+    r"""Sends about `ratio` times fewer bytes than ordinary data-parallel training.
 
-    The workers take local steps, compress their changes to two bits per parameter,
-    average them, and take an outer step with momentum. A worker's change is how far its
-    local steps have moved its model. Pass the optimizer and the schedule that you have
-    tuned for an all-reduce with the same number of workers. The page
-    :doc:`How to choose </choosing>` says how much the loss rose in our measurements.
+    The workers take local steps, average their changes with two bits per parameter, and
+    apply the mean change in an outer step with momentum. A worker's change is how far
+    its local steps have moved its model. Pass the optimizer and the schedule that you
+    have already tuned for an all-reduce with the same number of workers. The page
+    :doc:`How to choose </choosing>` compares the measured loss with that of an
+    all-reduce.
 
     At each exchange, the algorithm measures the agreement :math:`\rho`, a number that
-    says how similar the changes of the :math:`n` workers are. `dj.measure_agreement`
-    defines this number. `dj.send_less` clips :math:`\rho` to :math:`[1/n, 1]`, and uses
-    :math:`1/n` before the first exchange. The algorithm has three parts:
+    says how similar the changes of the :math:`n` workers are. The agreement is about
+    :math:`1/n` for unrelated changes, and about 1 for equal changes; see
+    `dj.measure_agreement`. `dj.send_less` clips :math:`\rho` to :math:`[1/n, 1]`. Until
+    the first exchange, :math:`\rho` is :math:`1/n`. The algorithm has three parts:
 
     1. Each worker multiplies its own gradient by the latest :math:`\rho`, and passes
-       the result to the optimizer.
-    2. Every :math:`H = \lceil \text{ratio} / 15.06 \rceil` steps, the workers average
-       their changes. They use `dj.error_feedback` with the compressor
-       `bidirectional(block_quantize(2))`, which sends 15.06 times fewer bytes than an
-       all-reduce in float32. For parameters in half precision, the compressor saves
-       only a factor of 7.53, so the formula for :math:`H` divides by 7.53.
-    3. The outer step applies `dj.adaptive_momentum` to the mean change. This outer
-       momentum gradually enlarges one component of the mean change: the one that is
-       orthogonal to the parameters. The factor of enlargement approaches
-       :math:`1 / \rho`. The momentum's decay rate is :math:`\max(0.9, 1 - H / 120)`.
+       the result to `optimizer`. The purpose is to keep the local steps stable.
+    2. Every :math:`H` steps, the workers average their changes. The messages are
+       compressed with `dj.error_feedback` and `bidirectional(block_quantize(2))`. Two
+       bits per parameter, plus a few scale factors, take 15.06 times fewer bytes than
+       float32. The remaining saving comes from the period, which is
+       :math:`H = \lceil \text{ratio} / 15.06 \rceil`. For parameters in half precision,
+       7.53 replaces 15.06.
+    3. The outer step applies `dj.adaptive_momentum` to the mean change. Over many
+       exchanges, this momentum enlarges the mean change by a factor of up to about
+       :math:`1 / \rho`. It enlarges only the part of the change that is orthogonal to
+       the parameters, so that weight decay is hardly amplified. In each exchange, the
+       momentum decays by the factor :math:`\max(0.9, 1 - H / 120)`.
 
-    With SGD, the factor :math:`\rho` in part 1 shortens the local steps. Without this
-    factor, SGD could become unstable on the small batch of a single worker. Adam and
-    Muon normalize their gradients, so a constant factor hardly affects them. However,
-    the normalization itself shortens their steps when the gradients are noisy. With any
-    of these three optimizers, the outer momentum in part 3 lengthens the shortened
-    steps again.
+    Your learning rate was tuned for the combined batch of all workers. On the smaller
+    batch of one worker, SGD could become unstable at that rate, so the factor
+    :math:`\rho` shortens its steps. Adam and Muon divide a gradient by its magnitude,
+    so a steady factor :math:`\rho` matters little to these optimizers. However, the
+    noise of a small batch raises that magnitude, and thus shortens the useful part of
+    their steps, too. With SGD, Adam, and Muon alike, the outer momentum serves to make
+    up for the shorter local steps.
 
     With `different_data=True`, each gradient first passes through
-    `dj.drift_correction`, with the same compressor. This correction counters the drift
-    of each model toward the optimum of its own worker's data. It doubles the bytes of
-    an exchange, so the formula for :math:`H` uses twice the `ratio`.
+    `dj.drift_correction`, with the same compressor. With different data, the models
+    drift apart, each toward the optimum of its worker's data. The correction counters
+    this drift. It also doubles the bytes of an exchange. To compensate, the period
+    :math:`H` is about twice as long.
 
-    The `strength` of the correction is :math:`\min(1, 2 / \sqrt H)`. For float32
-    parameters, the strength has its full value of 1 if `ratio` is at most 30. For
-    parameters in half precision, this limit is 15. At full strength, the correction can
-    cancel the drift. At higher ratios, part of the drift remains.
+    With long periods, the full correction can make training unstable. `dj.send_less`
+    therefore passes the `strength` :math:`\min(1, 2 / \sqrt H)` to
+    `dj.drift_correction`. The correction has its full strength up to `ratio=30` for
+    float32 parameters, and up to `ratio=15` for half precision. At full strength, it
+    can cancel the drift. With a larger `ratio`, the correction is weaker, and part of
+    the drift remains.
 
-    In addition to the state of `optimizer`, each worker stores three copies of the
-    parameters, in at least float32. With `different_data=True`, it stores five. To
-    evaluate, use the model that `dj.eval_params` returns, which includes the steps
-    since the last exchange. To monitor the run, log the numbers that `dj.diagnostics`
-    returns.
+    In addition to the state of `optimizer`, each worker stores three pytrees of the
+    same shapes as the parameters. With `different_data=True`, it stores five. Their
+    dtype is float32 or wider. To evaluate, use the model that `dj.eval_params` returns,
+    which includes the steps since the last exchange. To monitor the run, log the
+    numbers that `dj.diagnostics` returns.
 
     Note these restrictions:
 
@@ -97,18 +105,21 @@ def send_less(
       argument `active`, which marks missing workers.
     - With `different_data=True`, `update` does not accept the argument `worker_weight`,
       which gives the workers unequal weights.
-    - If you use `dj.sharded` to split each worker's model over several devices, its
-      `specs` must split all parameter arrays over the same mesh axes.
+    - If you split each worker's model over several devices with `dj.sharded`, every
+      parameter array must be split over the same mesh axes. You cannot split some
+      arrays and leave others whole.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
       ratio: How many times fewer bytes to send than `dj.all_reduce_sgd`. The actual
-        saving can be larger, because the period :math:`H` is rounded up. It can also be
-        smaller, especially for a tiny model, because messages are padded.
-      num_steps: Number of calls of `update` in the whole run. The outer momentum fades
-        out as the run approaches this step, and stays off if the run continues beyond
-        it. For a run of unknown length, pass None, and the momentum never fades.
+        saving can be larger, because the period :math:`H` is rounded up. The saving can
+        also be smaller, especially for a tiny model, because each message has an
+        overhead, such as padding.
+      num_steps: Number of calls of `update` in the whole run. Toward the end of the
+        run, the outer momentum's contribution gradually falls to 0. If you train for
+        more than `num_steps` steps, it stays at 0. For a run of unknown length, pass
+        None, and the momentum never fades.
       different_data: Whether the workers hold different kinds of data, such as
         different classes, languages, or sources. Leave it False if each worker holds a
         random part of the same data set.
