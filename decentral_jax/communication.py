@@ -46,8 +46,8 @@ class Collective:
       kind: "ppermute", "all-reduce", "all-gather", "all-to-all", or "reduce-scatter".
       axis: Name of the axis. For a collective over several axes, their names are joined
         by commas.
-      count: How often such a collective runs in one call. A collective of several
-        arrays counts once per array.
+      count: How often such a collective runs in one call of the measured function. A
+        collective that is applied to several arrays at once counts once per array.
       bytes_sent: Bytes that one worker sends in one call, in all these collectives
         together.
       pairs: For "ppermute", the pairs `(sender, receiver)` of worker indices along the
@@ -72,12 +72,14 @@ class CommunicationCost:
     """The traffic of one worker in one call of a function. `print` shows a table.
 
     Attributes:
-      collectives: One entry per kind of collective and axis.
+      collectives: The traffic in detail, as `Collective` objects. Each one covers one
+        kind of operation on one axis, such as the all-reduces over "workers".
       is_exact: False if the counts are only an estimate, which happens in three cases.
         If a `while` loop contains a collective, only one iteration of the loop is
         counted. If the traffic depends on a condition that this library cannot compute
-        in advance, the branch that sends the most bytes is counted. If `unlisted` is
-        not empty, the bytes of the collectives named there are missing.
+        in advance, the branch that sends the most bytes is counted. If the function
+        uses a collective whose cost this library does not know, its bytes are not
+        counted, and the attribute `unlisted` names it.
       unlisted: Names of JAX collectives whose cost this library does not know. They
         count as 0 bytes.
     """
@@ -129,39 +131,41 @@ def communication_cost(
     """Counts the collectives that a worker runs in one call of `fn`, and their bytes.
 
     A collective is an operation in which workers communicate, such as `jax.lax.psum`.
-    `fn` is only traced, not run. Its traffic may depend on a `jax.lax.cond`, as in an
-    algorithm that communicates only in every fourth step. `communication_cost` then
-    tries to compute the condition from the integer scalars among the arguments, such as
-    a step counter, and counts the branch that would run. If it cannot compute the
-    condition, it counts the branch that sends the most bytes.
+    `fn` is only traced, not run. Some functions communicate inside a `jax.lax.cond`,
+    for example only in every fourth step. `communication_cost` then tries to compute
+    the condition from the integer scalars among the arguments, such as a step counter,
+    and counts the branch that would run. If it cannot compute the condition, it counts
+    the branch that sends the most bytes.
 
     For a collective among `n` workers, with an array of `b` bytes per worker, each
     worker is counted as sending:
 
     - `2 b (n - 1) / n` bytes in an all-reduce (`psum`, `pmax`, ...), which is what the
       usual ring algorithm sends;
-    - `b` bytes in a `ppermute`, even if the permutation lists only some workers as
-      senders;
+    - `b` bytes in a `ppermute`, even if the permutation does not list this worker as a
+      sender;
     - `b (n - 1)` bytes in an `all_gather`;
     - `b (n - 1) / n` bytes in an `all_to_all` or a `psum_scatter`.
 
     The count omits network headers, retransmissions, and collectives that XLA inserts
-    for sharded arrays. It also omits collectives over a `jax.vmap` axis, whose data
-    stay on one device. On CPU, if you pass a bfloat16 array to one of the JAX functions
-    above, XLA converts it to float32, and so sends twice the counted bytes. If each
-    worker has its own device, `dj.average` with `wire_dtype="bfloat16"` averages
-    without this conversion.
+    for sharded arrays. If `fn` contains a `jax.vmap` of your own, collectives over that
+    `vmap`'s axis are not counted either, because they stay within one device.
+
+    On CPU, the JAX functions above send bfloat16 arrays as float32, so they send twice
+    the counted bytes. To compute a mean without this doubling, give each worker its own
+    device, and call `dj.average(x, wire_dtype="bfloat16")`.
 
     Args:
       fn: One of three kinds of function: a function from `dj.Workers.spmd`, a function
-        that contains `jax.shard_map` or `jax.pmap`, or a step for one worker. A
-        function from `spmd` is counted as if no two workers shared a device.
+        that contains `jax.shard_map` or `jax.pmap`, or a step for one worker that you
+        have not passed to `spmd`. A function from `spmd` is counted as if no two
+        workers shared a device.
       *args: Arguments of `fn`. A `jax.ShapeDtypeStruct` can stand for an array.
       axis_sizes: Maps the name of each worker axis to its size, as `Workers.sizes`
         does. Pass it if `fn` is a step for one worker.
-      inner: Maps the name of each device axis within a worker to its size, as
-        `Workers.inner` does. Pass it if `fn` is a step for one worker, and that worker
-        has several devices.
+      inner: How one worker's devices are arranged, such as `{"fsdp": 2}` for two
+        devices per worker. `Workers.inner` has this form. Pass it if `fn` is a step for
+        one worker, and that worker has several devices.
       **kwargs: Keyword arguments of `fn`.
 
     Example:

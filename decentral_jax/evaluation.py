@@ -24,42 +24,48 @@ __all__ = ["consensus_distance", "eval_params"]
 def eval_params(
     opt_state: optax.OptState, params: optax.Params, axis_name: AxisName = "workers"
 ) -> PyTree:
-    r"""Returns the model to evaluate: the mean :math:`\bar x` of the workers' models.
+    r"""Returns the model to evaluate: the mean of the workers' models.
 
     Call it inside a function that runs on all workers, such as one that you pass to
     `Workers.spmd`. Outside of such a function, call `Workers.model`.
 
     For most algorithms, a worker's model is `params`. Some algorithms use `params` only
-    as the point at which to compute gradients, and derive the model to evaluate from
-    their optimizer state. `eval_params` then averages the derived models. It recognizes
-    `optax.contrib.schedule_free`, and any optimizer state with a method
-    `evaluation_params(params)` that returns the derived model. The algorithm may be
-    wrapped in `optax.chain`, `optax.masked`, or `optax.partition`. If a mask hides some
-    leaves from the algorithm, `eval_params` takes those leaves from `params`.
+    as the point at which to compute gradients. `eval_params` then derives each worker's
+    actual model from `params` and the optimizer state, and averages the derived models.
+    This works for this library's algorithms, and for `optax.contrib.schedule_free`. For
+    an algorithm of your own, give its state a method `evaluation_params(params)` that
+    returns the derived model. The algorithm may be wrapped in `optax.chain`,
+    `optax.masked`, or `optax.partition`. If a mask hides some leaves from the
+    algorithm, `eval_params` takes those leaves from `params`, and averages them, too.
 
-    `eval_params` also averages any layers that the workers do not exchange during
-    training. Integer leaves are returned unchanged.
+    The mean includes leaves that the workers never exchange during training, such as a
+    layer that each worker trains alone. Integer leaves are returned unchanged.
 
     Some leaves, such as frozen ones, may be equal on all workers. If no worker has more
-    than one device, these leaves are returned exactly, without the rounding error of a
-    mean. To find them, the workers first compare checksums of 8 bytes per leaf. If an
-    equal leaf has 1 MiB or more, the workers do not send it, which saves the traffic of
-    a large frozen model. If there are several worker axes, pass all of them as
-    `axis_name` to get this saving. `dj.communication_cost` cannot know which leaves are
-    equal, so it counts the bytes of all leaves.
+    than one device, the workers detect such leaves by comparing a checksum of each
+    leaf. This takes 8 bytes per leaf. A leaf whose checksums match is returned
+    unchanged, because averaging it could introduce a rounding error. If that leaf
+    occupies 1 MiB or more, the workers normally do not even send it. If you count the
+    traffic of `eval_params` with `dj.communication_cost`, the count still includes all
+    leaves, because their values are not known.
 
-    If each worker has several devices, equal leaves may be sent and averaged like the
-    others. The workers can then recognize a leaf as equal only if you have excluded it
-    from the algorithm, for example with `optax.masked`.
+    If each worker has several devices, checksums would need extra communication among
+    these devices. `eval_params` therefore checks only the leaves that are likely to be
+    frozen: those that you have hidden from the algorithm, for example with
+    `optax.masked`. It sends and averages all other floating-point leaves.
 
     Args:
       opt_state: The optimizer state, as `init` and `update` return it. For an
         `nnx.Optimizer`, pass its attribute `opt_state`.
       params: This worker's parameters, as the last step returned them. For an nnx
         model, pass the parameters that the optimizer updates:
-        `nnx.state(model, optimizer.wrt)`. If you keep your own moving average of the
-        parameters, call `dj.average` on it, and do not call `eval_params`.
-      axis_name: Name of the worker axis.
+        `nnx.state(model, optimizer.wrt)`. Do not pass your own moving average of the
+        parameters, because `eval_params` might return a model from the optimizer state
+        instead. Pass a moving average to `dj.average`.
+      axis_name: Name of the worker axis. If the workers are divided into groups, they
+        have several such axes, and `workers.axis_name` names them all. If you name only
+        some of these axes, the mean covers only those, and even large frozen leaves may
+        be sent.
 
     Example:
       >>> import decentral_jax as dj, jax, jax.numpy as jnp
@@ -201,10 +207,10 @@ def consensus_distance(
 
     .. math:: \Xi = \Bigl(\frac1n \sum_i \|x_i - \bar x\|^2\Bigr)^{1/2}
 
-    Here, :math:`x_i` is `params` of worker :math:`i`, with all leaves as one vector,
-    and :math:`\bar x` is the mean over the :math:`n` workers. For the role of this
-    distance in training, see Kong et al., "Consensus Control for Decentralized Deep
-    Learning", ICML 2021.
+    In this formula, the vector :math:`x_i` holds all entries of worker :math:`i`'s
+    `params`, and :math:`\bar x` is the mean of these vectors over the :math:`n`
+    workers. For the role of this distance in training, see Kong et al., "Consensus
+    Control for Decentralized Deep Learning", ICML 2021.
 
     Args:
       params: This worker's parameters.

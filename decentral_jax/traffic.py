@@ -44,8 +44,8 @@ class CommunicationCosts(Sequence[CommunicationCost]):
     Attributes:
       steps: One cost per step, beginning with the first step.
       period: Number of steps after which the traffic repeats, including who sends to
-        whom. It is None if no period was found. To be found, the pattern must begin at
-        the first step, and repeat after at most 65,536 steps.
+        whom. It is None if no period of at most 65,536 steps was found. It is also None
+        if the traffic repeats only after an initial phase, such as a warm-up.
     """
 
     steps: tuple[CommunicationCost, ...]
@@ -73,13 +73,14 @@ class CommunicationCosts(Sequence[CommunicationCost]):
 
     @property
     def bytes_by_axis(self) -> dict[str, float]:
-        """Bytes sent per worker per step, averaged over the steps, by axis.
+        """Maps each axis name to the bytes that a worker sends along it per step.
 
-        For example, `Workers({"hub": 2, "worker": 8})` has two groups of eight workers.
-        The entry "hub" then counts the bytes between the groups, and the entry "worker"
-        counts the bytes within a group. Operations over both axes at once, such as an
-        all-reduce among all 16 workers, have a separate entry, such as "hub,worker". An
-        axis without traffic has no entry.
+        The bytes are averaged over the steps. For example,
+        `Workers({"hub": 2, "worker": 8})` has two groups of eight workers. The axis
+        "hub" leads from one group to the other, so its entry counts the bytes between
+        the groups. The entry "worker" counts the bytes within a group. Operations over
+        both axes at once, such as an all-reduce among all 16 workers, have a separate
+        entry, such as "hub,worker". An axis without traffic has no entry.
         """
         each = [cost.bytes_by_axis for cost in self.steps]
         axes = sorted(set().union(*each))
@@ -136,12 +137,13 @@ def communication_costs(
       inner: Name and size of each axis along which one worker's devices are arranged,
         as in `Workers.inner`. Pass this argument if `tx` uses `dj.sharded`.
       **extra_args: Further keyword arguments of `tx.update`. They can be arrays, such
-        as `value`, or functions, such as the `grad_fn` of `dj.storm`. Only the shape
-        and dtype of an array or number are used, not its value.
+        as the loss that some optax optimizers take, or functions, such as the `grad_fn`
+        of `dj.storm`. Of an array or a number, only the shape and the dtype are used.
 
     Raises:
-      ValueError: If `steps` is None and no period is found. To be found, the pattern
-        must begin at the first step, and repeat after at most 65,536 steps.
+      ValueError: If `steps` is None, and the traffic has no period of at most 65,536
+        steps. Traffic that repeats only after an initial phase, such as a warm-up,
+        counts as having no period.
 
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp

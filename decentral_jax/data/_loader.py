@@ -25,25 +25,27 @@ class Loader(Iterator[PyTree]):
     them and begins the next pass. All batches are therefore full. The order within a
     shard depends only on the seed, the worker's index, and the number of the pass.
 
-    `next(loader)` returns NumPy arrays `[workers, batch_size, ...]` for the workers of
-    this process. To put them on the devices, call `workers.shard(batch, local=True)`,
-    or wrap the loader in `dj.data.prefetch`.
+    `next(loader)` returns NumPy arrays `[workers, batch_size, ...]`. In a job with
+    several processes, the first axis covers only the workers of the calling process. To
+    put the arrays on the devices, call `workers.shard(batch, local=True)`, or wrap the
+    loader in `dj.data.prefetch`.
 
     Args:
       data: A pytree of NumPy arrays `[examples, ...]`, such as `(images, labels)`.
         Memory-mapped arrays (`np.load(path, mmap_mode="r")`) are read batch by batch.
         In a job with several processes, each process reads only the examples of its own
-        workers. The arrays must still have their full length in every process, but the
-        rows that a process does not read may hold arbitrary values.
+        workers. In every process, the arrays must still have one entry for each example
+        of the whole data set. The entries of other processes' examples may hold
+        arbitrary values, so a process need not load those examples.
       workers: The workers that receive the batches.
       batch_size: Number of examples per worker in each batch. It must not exceed the
         size of the smallest shard.
       shards: One array of example indices per worker, in the order of the workers'
         indices. Shards may have different sizes, and may overlap. By default, worker i
         of n has the examples i, i + n, and so on.
-      seed: Seed for shuffling. Each pass has a new order. With None, each worker
-        reads its shard in order. If the last examples of a shard do not fill a batch,
-        the worker then skips these same examples in every pass.
+      seed: Seed for shuffling. Each pass has a new order. With None, each worker reads
+        its shard in order. Without shuffling, if the last examples of a shard do not
+        fill a batch, the worker never reads them.
       epochs: Number of epochs after which the iterator ends. An epoch is one pass over
         the largest shard. By default, the iterator never ends. A second `for` loop over
         a loader that has ended yields no batches, and logs a warning.
@@ -141,8 +143,8 @@ class Loader(Iterator[PyTree]):
     def get_state(self) -> dict[str, Any]:
         """Returns the loader's position in the data, as a dictionary.
 
-        The entry `"batches"` is the number of batches before this position. To save the
-        position, pass the dictionary as the argument `data` of `Checkpoints.save`.
+        The entry `"batches"` is the index of the next batch, counted from 0. To save
+        the position, pass the dictionary as the argument `data` of `Checkpoints.save`.
         """
         return {
             "batches": self._batches,
@@ -157,13 +159,13 @@ class Loader(Iterator[PyTree]):
         """Continues at a position from `get_state`, which may be from an earlier run.
 
         This loader must have the same data and seed as the loader that returned the
-        position. With the same workers, it must also have the same `batch_size` and
-        `shards`.
+        position. If the number of workers has not changed, `batch_size` and `shards`
+        must be the same, too.
 
         If the number of workers has changed, the shards are different, so the loader
-        cannot continue the earlier order of examples. It logs a warning, and moves to
-        the position at which the new workers together would have read about as many
-        examples as the earlier run did.
+        cannot continue the earlier order of examples. It logs a warning, and continues
+        in a new order. It converts the position so that the run's total number of
+        examples read stays about the same.
         """
         if state is None:
             raise ValueError(
@@ -273,12 +275,12 @@ def split(data: PyTree, workers: Workers) -> tuple[PyTree, np.ndarray]:
       workers: The workers that receive the examples.
 
     Returns:
-      A pair `(parts, weight)` to pass to `workers.shard`. `parts` is like `data`, with
-      arrays `[workers, per_worker, ...]`. `weight` is a float32 array
-      `[workers, per_worker]`. The padding has the weight 0. All real examples have the
-      same weight, which is chosen so that the mean of the whole array is 1. To get the
-      mean of a metric over all examples, compute `mean(weight * metric)` on each
-      worker, and average over the workers.
+      A pair `(parts, weight)` to pass to `workers.shard`. `parts` has the same pytree
+      structure as `data`, with arrays `[workers, examples_per_worker, ...]`. `weight`
+      is a float32 array `[workers, examples_per_worker]`. The padding has the weight 0.
+      All real examples have the same weight, which is chosen so that `weight.mean()` is
+      1. To get the mean of a metric over all examples, compute `mean(weight * metric)`
+      on each worker, and average over the workers.
 
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp, numpy as np

@@ -55,11 +55,11 @@ class Prefetcher(Iterator[PyTree]):
         return batch
 
     def get_state(self) -> PyTree:
-        """Returns the wrapped iterator's position after the last batch that you got.
+        """Returns the position in the data up to which your loop has taken batches.
 
         Batches that have been prefetched, but that `next` has not returned yet, do not
-        count. The position therefore does not depend on `size`, and you can also pass
-        it to the wrapped iterator's own `set_state`.
+        count. The result comes from the wrapped iterator's `get_state`, so that
+        iterator's own `set_state` accepts it, too.
 
         Raises:
           TypeError: If the wrapped iterator has no method `get_state`.
@@ -92,15 +92,17 @@ def prefetch(batches: Iterable[PyTree], workers: Workers, size: int = 2) -> Pref
 
     Only the transfers to the devices run in the background. The batches are still read
     from `batches` in your own thread, inside the calls of `next`. Because JAX runs
-    steps asynchronously, this reading usually overlaps with the previous step. It can
-    still delay training if it takes longer than a step, or if your program waits for
-    the result of each step. In these cases, pass an iterator that reads in background
-    threads, such as one from Grain.
+    steps asynchronously, this reading usually overlaps with the previous step. Reading
+    still delays training if a batch takes longer to read than a step takes to run. It
+    also delays training if your program waits for each step's result before it asks for
+    the next batch. In these cases, pass an iterator that reads in background threads,
+    such as one from Grain.
 
     Args:
-      batches: An iterable of batches, such as a `Loader`. The arrays of each batch must
-        have leading worker axes, with one entry per worker of this process. With one
-        worker axis, a typical shape is `[workers, batch_size, ...]`.
+      batches: An iterable of batches, such as a `Loader`. Each array of a batch must
+        hold one entry per worker of this process, as in `[workers, batch_size, ...]`.
+        If the workers are divided into groups, the shape begins with
+        `[groups, workers_per_group]` instead.
       workers: The workers that receive the batches.
       size: Number of batches to keep on the devices, including the one that `next`
         returns.

@@ -9,7 +9,7 @@ MAX_TEXT_BYTES = 4 * GIB
 
 
 def read_text(path: str | os.PathLike) -> str:
-    r"""Reads a text file in UTF-8, UTF-16, or UTF-32, and detects which one it is.
+    r"""Reads a text file, and detects its encoding: UTF-8, UTF-16, or UTF-32.
 
     The result is the same on every operating system: a byte-order mark is removed, and
     all line endings become ``"\n"``. If a file in UTF-16 or UTF-32 has no byte-order

@@ -175,8 +175,9 @@ class JSONLines(_RowFile):
       path: Path of the file. Missing folders are created.
       start: To continue an existing file after a restart, pass the step of the restored
         checkpoint. Rows of later steps are removed, because the run will log them
-        again. An incomplete last row from a crash is removed, too. With 0, all rows are
-        removed. With None, the file must be empty or not exist.
+        again. An incomplete last row from a crash is removed, too. To remove all rows
+        and begin anew, pass 0. With None, the logger raises a `FileExistsError` if the
+        file already has content.
 
     Example:
       >>> import tempfile, decentral_jax as dj
@@ -218,9 +219,10 @@ class CSV(_RowFile):
     """Writes comma-separated values: a header, and one row per call of `log`.
 
     In a new file, the first call determines the columns: `step`, and the metrics of
-    that call. If a later call lacks one of these metrics, that metric's cell stays
-    empty. If you log a metric that has no column, `log` raises a `ValueError`. The
-    arguments `path` and `start` have the same meaning as for `JSONLines`.
+    that call. If you continue a file and any of its rows remain, the columns stay the
+    same. If a call lacks the metric of a column, that cell stays empty. If you log a
+    metric that has no column, `log` raises a `ValueError`. The arguments `path` and
+    `start` have the same meaning as for `JSONLines`.
 
     If a metric's name begins with `=`, `+`, `-`, or `@`, a spreadsheet program could
     interpret it as a formula. To prevent this, the logger writes an apostrophe before

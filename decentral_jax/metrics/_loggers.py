@@ -34,16 +34,17 @@ def summarize(
 
     Args:
       metrics: A pytree in which each leaf has one number per worker, such as
-        `{"loss": losses}` from a step that you compiled with `Workers.spmd`. In a
-        nested tree, a metric's name is its keys joined by "/", as in `train/loss`. A
-        leaf can also be a single number, such as the seconds per step. `detail` has no
-        effect on such a leaf.
+        `{"loss": losses}` from a step that you compiled with `Workers.spmd`. Nested
+        keys are joined by "/", so `{"train": {"loss": losses}}` gives the name
+        `train/loss`. A leaf can also be a single number, such as the seconds per step.
+        `detail` has no effect on such a leaf.
       workers: The workers that computed the metrics.
       detail: What to return for a metric such as `loss`. With "mean", the result has
-        the mean over the workers as `loss`. With "range", it also has `loss/min` and
-        `loss/max`, which show whether a worker diverges. With "workers", it has these
-        three entries, and each worker's value as `loss/worker_0`, `loss/worker_1`, and
-        so on. A NaN on any worker makes the mean, the minimum, and the maximum NaN.
+        only the key `loss`, which holds the mean over the workers. "range" adds the
+        keys `loss/min` and `loss/max`, which show whether a worker diverges. "workers"
+        gives the same keys as "range", plus one key per worker: `loss/worker_0`,
+        `loss/worker_1`, and so on. A NaN on any worker makes the mean, the minimum, and
+        the maximum NaN.
 
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp
@@ -118,17 +119,17 @@ class Loggers(Logger):
 
 
 class TensorBoard(Logger):
-    """Writes metrics as scalars for TensorBoard. It needs the package tensorboardX.
+    """Writes metrics as scalars for TensorBoard. It needs the package `tensorboardX`.
 
     The metrics reach the file within about a second of each call of `log`.
 
     Args:
       folder: Folder for the event files. A resumed run can use the same folder.
       start: If you resume a run, pass the step of the restored checkpoint. The logger
-        then marks the restart in the event file. If you start TensorBoard with
-        `--load_fast=false`, TensorBoard hides the points that the interrupted run
-        logged after this step. Without that flag, a metric's old points may stay
-        visible until that metric is logged again.
+        then marks the restart in the event file. The interrupted run may have logged
+        points after the checkpoint's step. To hide these points, run
+        `tensorboard --load_fast=false`. Without that flag, a metric's old points may
+        stay visible until that metric is logged again.
     """
 
     def __init__(self, folder: str | os.PathLike, start: int | None = None):
@@ -172,7 +173,7 @@ class TensorBoard(Logger):
 class ProgressBar(Logger):
     """Shows a progress bar with the step, the time left, and the latest metrics.
 
-    It needs the package rich.
+    It needs the package `rich`.
 
     Args:
       total: Number of steps of the whole run.

@@ -42,15 +42,15 @@ def measure(workers: Workers, *, size: int = 1_000_000, repeats: int = 3) -> Net
     First, the workers form pairs, and the two workers of each pair send to each other
     at the same time. The measurement repeats with new pairs until every worker has met
     every other worker. Then the function times an all-reduce, an all-gather, and an
-    all-to-all of all workers. Finally, it measures how long a worker needs to compress
-    an array to one sign bit per entry, and to decompress it.
+    all-to-all of all workers. Finally, each worker times the compression of an array to
+    one sign bit per entry, including the decompression.
 
     All processes must call this function together.
 
     Args:
-      workers: Workers such as `dj.Workers(jax.process_count())`, whose `axis_name` is a
-        string. Each process must run exactly one worker, because a process cannot time
-        several workers separately.
+      workers: The workers, usually `dj.Workers(jax.process_count())`. Each process must
+        run exactly one worker, because a process cannot time several workers
+        separately. `workers.axis_name` must be a single name, not a tuple of names.
       size: Size in bytes of the messages that measure the bandwidth, at least 1024.
       repeats: How often to repeat each measurement. The fastest time counts.
 

@@ -23,10 +23,11 @@ class Network:
       measured: A dictionary of timings, which `dj.planning.measure` fills in. The keys
         "all-reduce", "all-gather", and "all-to-all" are for the collectives with these
         names. The key "sign" is for compressing an array to one bit per entry, and
-        decompressing it. Each value is a pair: the seconds that the operation takes for
-        a small array, and the bytes per second that a worker sends or compresses for a
-        large array. Without these timings, the time of a collective is computed from
-        `bandwidth` and `latency`, and compression is assumed to take no time.
+        decompressing it. Each value is a pair `(seconds, speed)`. `seconds` is the time
+        that the operation takes on an almost empty array. `speed` is the number of
+        bytes that a worker sends per second, or for "sign", compresses per second.
+        Without these timings, the time of a collective is computed from `bandwidth` and
+        `latency`, and compression is assumed to take no time.
 
     Example:
       >>> import decentral_jax as dj
@@ -82,12 +83,15 @@ class Network:
     def collective_seconds(self, collective: Collective) -> float:
         """Returns the seconds that the traffic of a `dj.Collective` takes.
 
-        If `collective.kind` is "ppermute", each worker is assumed to send one message
-        at a time and to receive one at a time, so the busiest worker determines the
-        time. For any other kind of collective, the timings in `measured` are used if
-        they include that kind. If they do not, the workers are assumed to form a ring
-        in the order of their indices, and the slowest link of that ring determines the
-        time.
+        A `Collective` of the kind "ppermute" can include several messages per worker.
+        Each worker is assumed to send its messages one after another, and also to
+        receive them one after another. The worker that needs longest determines the
+        result.
+
+        For any other kind of collective, this method looks for a timing of that kind in
+        the attribute `measured`. If there is none, the workers are assumed to form a
+        ring in the order of their indices, and the slowest link of that ring determines
+        the time.
         """
         n, count = self.num_workers, collective.count
         if n == 1 or not count:

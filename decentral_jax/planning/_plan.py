@@ -56,24 +56,29 @@ class PlannedStep:
     Attributes:
       name: Name of the algorithm.
       bytes_sent: Bytes sent per worker per step, on average.
-      exchange: Seconds of communication per step, on average. If the network comes from
-        `dj.planning.measure`, this number also includes an estimate of the time for
-        compression, but only for `dj.send_less` and for the row named "1-bit DiLoCo".
-        The estimate is never added for `algorithms` that you pass to `plan`.
-      seconds: Seconds per step: the time of computation plus `exchange`. If you call
-        `plan` on a TPU, the row named "streaming DiLoCo" can show less than this sum,
-        because the plan assumes that this algorithm communicates and computes at the
-        same time.
+      exchange: Seconds of communication per step, on average. For two algorithms, the
+        plan adds an estimate of the time for compression: for `dj.send_less`, and for
+        "1-bit DiLoCo", which is DiLoCo with one bit per parameter. This estimate is 0
+        unless the network has the timings from `dj.planning.measure`. It is never added
+        for `algorithms` that you pass to `plan`.
+      seconds: Seconds per step: the time of computation plus `exchange`. The one
+        exception is "streaming DiLoCo", a variant of DiLoCo that can communicate while
+        it computes. Its row can show less than this sum, because the two times overlap.
+        The plan assumes this overlap only if you call `plan` on a TPU: on GPUs, XLA
+        does not overlap them by default.
       state: Bytes of optimizer state per worker. If you passed no optimizer to `plan`,
         this number assumes plain SGD.
       call: Python code that constructs the algorithm. In it, the name `optimizer`
-        stands for your optimizer. A plan for `different_data=True` can have a row named
-        "1 entry in 16". To use that row's code with Adam, pass your optimizer to
-        `plan`. Otherwise, the code is written for plain SGD.
+        stands for your optimizer. With `different_data=True`, the plan considers an
+        algorithm that sends only a sixteenth of the entries, and names it "1 entry in
+        16". The code of this one algorithm depends on the argument `optimizer` of
+        `plan`. If you omit that argument, you get code that suits plain SGD, but not
+        Adam.
       loss: How much higher the final test loss was with this algorithm than with an
         all-reduce, in this library's experiments with small language models. A range,
-        such as "+0.5 to +2.8%", covers several tasks. For algorithms other than
-        `dj.send_less`, this string is empty.
+        such as "+0.5 to +2.8%", gives the smallest and the largest increase among these
+        experiments' tasks. For algorithms other than `dj.send_less`, this string is
+        empty.
     """
 
     name: str
@@ -89,32 +94,37 @@ class PlannedStep:
 class Plan(Sequence[PlannedStep]):
     """Predictions for several algorithms, as `plan` returns them.
 
-    `print` shows a plan as a table. If you index a plan or loop over it, you get the
-    entries of `steps`. If you pass `num_steps`, `optimizer`, or `different_data=True`
-    to `plan`, the plan also gives *advice* on which algorithm to use. Without advice,
-    the attributes `note`, `advice`, and `call` are empty.
+    `print` shows a plan as a table. A plan is also a sequence of `PlannedStep` objects:
+    `plan[i]` is `plan.steps[i]`. If you pass `num_steps`, `optimizer`, or
+    `different_data=True` to `plan`, the plan also gives *advice* on which algorithm to
+    use. Without advice, the attributes `note`, `advice`, and `call` are empty.
 
     Attributes:
-      steps: The predictions, in this library's order of preference, or in the order of
-        your `algorithms`. If the plan gives advice, the entries for `dj.send_less` are
-        in `advice` instead.
-      recommended: Name of the first entry of `steps` that is fast enough, which means
-        that communication makes its step at most 10% longer. If no entry is fast
-        enough, it is the name of the fastest entry. This choice considers only time. If
-        the plan gives advice, follow the attribute `call` rather than `recommended`,
-        because `call` also takes the loss into account.
+      steps: One prediction per algorithm. If you passed `algorithms`, the predictions
+        are in the same order. Otherwise, the order is fixed, and begins with the
+        all-reduce. If the plan gives advice, the entries for `dj.send_less` are in
+        `advice` instead.
+      recommended: Name of the first algorithm in `steps` that is fast enough. An
+        algorithm is fast enough if a training step takes at most 10% longer than its
+        computation alone. If no algorithm is fast enough, the fastest one is
+        recommended. This choice considers only time. If the plan gives advice, follow
+        the attribute `call` rather than `recommended`, because `call` also takes the
+        loss into account.
       left_out: Pairs `(name, reason)` for the algorithms that the plan considered, but
         left out. An algorithm can be unsuitable for the parameters, the optimizer, the
         data, or the length of the run.
-      note: What the advice assumes about your data, if anything.
-      advice: Predictions for the all-reduce, and for `dj.send_less` with the ratios 30,
-        200, and 1000. These are the ratios whose effect on the loss we have measured. A
-        ratio that does not suit your run is listed in `left_out` instead.
-      call: Python code that constructs the advised algorithm. The candidates are the
-        all-reduce and the entries of `advice` with ratios up to 200, or up to 30 with
-        `different_data=True`. The plan advises the first candidate whose communication
-        makes a step at most 10% longer. If there is none, it advises the fastest
-        candidate.
+      note: A reminder that the advice assumes similar data on all workers. It is empty
+        if you passed `different_data=True`.
+      advice: Predictions for the all-reduce, and for `dj.send_less` with `ratio` set to
+        30, 200, and 1000, in this order. A ratio of 30 means about 30 times fewer bytes
+        than the all-reduce sends. We have measured the effect of these three ratios on
+        the loss. A ratio that does not suit your run is listed in `left_out` instead.
+      call: Python code that constructs the advised algorithm. The plan chooses among
+        the entries of `advice`. It never chooses the ratio 1000, which raises the loss
+        too much. With `different_data=True`, it does not choose the ratio 200 either.
+        Of the remaining entries, it takes the first one whose training step takes at
+        most 10% longer than the computation alone. If there is none, it takes the
+        fastest one.
     """
 
     steps: tuple[PlannedStep, ...]
@@ -181,18 +191,19 @@ def plan(
 
     The arguments decide which algorithms the plan compares:
 
-    - With `num_steps`, `optimizer`, or `different_data=True`, the plan gives advice on
-      which algorithm to use. The first rows of the printed table compare `dj.send_less`
-      with an all-reduce in every step. They also show how much `dj.send_less` raised
-      the loss in this library's experiments. Other algorithms follow, such as local SGD
-      and DiLoCo. For those that take local steps, the plan chooses the number of steps
-      between two exchanges, based on the speed of the network and the length of the
-      run. The last printed line is Python code for the advised algorithm, which you can
-      copy into your program.
+    - If you describe your run with at least one of `num_steps`, `optimizer`, and
+      `different_data=True`, the plan gives advice on which algorithm to use. The first
+      rows of the printed table compare `dj.send_less` with an all-reduce in every step.
+      They also show how much `dj.send_less` raised the loss in this library's
+      experiments. Further rows show other algorithms. For local SGD and DiLoCo, the
+      plan also chooses the number of steps between two exchanges, based on the speed of
+      the network and the length of the run. The last printed line is Python code for
+      the advised algorithm, which you can copy into your program.
     - With `algorithms`, the plan compares the time per step of the algorithms that you
       pass.
     - Otherwise, the plan compares the time per step of seven preselected algorithms,
-      whether or not they suit your data.
+      such as the all-reduce and local SGD. It does not consider how well they would
+      train your model.
 
     The plan may leave out algorithms, for example because your run is too short for
     them. `Plan.left_out` then says why.
@@ -202,25 +213,27 @@ def plan(
       network: The network between the workers. Describe it with `dj.planning.Network`,
         or measure it with `dj.planning.measure`.
       compute: Seconds that a worker computes per step, without communication.
-      algorithms: A mapping from names to your own transformations, in order of
-        preference. They must use the axis name "workers". You cannot combine this
+      algorithms: A mapping from names to your own transformations. Put your favorite
+        first, because the plan recommends the first one that is fast enough. The
+        transformations must use the axis name "workers". You cannot combine this
         argument with `num_steps`, `optimizer`, or `different_data=True`.
       steps: Number of steps over which to average the bytes and the seconds. By
         default, the plan uses each algorithm's period, the number of steps after which
         its traffic repeats.
-      num_steps: Number of steps of your training run. If you omit it, any advice
-        assumes a very long run.
+      num_steps: Number of steps of your training run. If you omit it, the plan assumes
+        that the run is long enough for every algorithm.
       different_data: Whether each worker holds its own kind of data, such as its own
         classes or the data of its own users. With True, the plan compares a different
-        set of algorithms. For example, it adds `dj.dsgt`, and leaves out local SGD and
-        DiLoCo, whose local steps can miss the optimum on such data.
-      optimizer: Your optax optimizer, or a learning rate for plain SGD.
-        The plan includes this optimizer's state in the memory that it predicts for each
-        algorithm, `PlannedStep.state`.
+        set of algorithms. For example, it adds `dj.dsgt`, in which each worker
+        estimates the mean gradient of all workers. It leaves out local SGD and DiLoCo,
+        because on such data they can converge to a model that does not minimize the
+        overall loss.
+      optimizer: Your optax optimizer, or a learning rate for plain SGD. The plan uses
+        it to compute `PlannedStep.state`, the size of each algorithm's optimizer state.
 
     Raises:
-      TypeError, ValueError: If an argument is invalid, or if no algorithm accepts the
-        parameters and the optimizer.
+      TypeError, ValueError: If an argument is invalid, for example if the parameters or
+        the optimizer cause an error in every algorithm.
 
     Example:
       >>> import decentral_jax as dj, jax
