@@ -163,8 +163,8 @@ def rate(rates: Sequence[float], best: int) -> str:
 
 def comparison(results: Sequence[Result], title: str) -> Table:
     """Tabulates final results, as mean and standard deviation over seeds."""
-    several = "mean and standard deviation over seeds"
-    shown = several if results[0].num_seeds > 1 else "one seed"
+    several = "shown as the mean and standard deviation over seeds"
+    shown = several if results[0].num_seeds > 1 else "from one seed"
     return Table(
         title,
         (
@@ -183,8 +183,9 @@ def comparison(results: Sequence[Result], title: str) -> Table:
             for result in results
         ],
         [
-            "Test accuracy and train loss of the model that `dj.eval_params` returns, "
-            f"and megabytes sent by each worker; {shown}."
+            "The test accuracy and the train loss are those of the model that "
+            "`dj.eval_params` returns, which is usually the mean of the workers' "
+            f"models. They are {shown}. The megabytes are those sent by each worker."
         ],
     )
 
@@ -192,7 +193,10 @@ def comparison(results: Sequence[Result], title: str) -> Table:
 def summary(settings: Mapping[str, Sequence[Result]], title: str) -> Table:
     """Tabulates algorithms against settings, with the longer list as rows."""
     names = [result.name for result in next(iter(settings.values()))]
-    several = "Mean over seeds; accuracy with its standard deviation over seeds."
+    several = (
+        "The accuracy and the loss are means over seeds, and ± gives the standard "
+        "deviation."
+    )
     note = several if next(iter(settings.values()))[0].num_seeds > 1 else "One seed."
     cells = np.array(
         [[_accuracy_and_loss(r) for r in results] for results in settings.values()]
@@ -201,10 +205,13 @@ def summary(settings: Mapping[str, Sequence[Result]], title: str) -> Table:
     if len(rows) <= len(columns):
         rows, columns, corner, cells = columns, rows, "algorithm", cells.T
     return Table(
-        f"{title}: test accuracy %, train loss (best rate)",
+        f"Test accuracy and train loss ({title})",
         (corner, *columns),
         [(row, *of_row) for row, of_row in zip(rows, cells, strict=True)],
-        [note],
+        [
+            "Each cell shows the test accuracy in percent, the train loss, and in "
+            f"parentheses the best learning rate. {note}"
+        ],
     )
 
 

@@ -8,7 +8,10 @@ from rich.cells import cell_len
 from rich.console import Console
 from rich.table import Table as RichTable
 
-EDGE = "* the best rate is at the edge of the grid of rates."
+EDGE = (
+    "* the best rate is at the edge of the range that we tried: it is the smallest or "
+    "the largest rate."
+)
 
 
 class Table(NamedTuple):

@@ -78,7 +78,8 @@ def _divide(dev: Pairs, hold_out: float) -> Split:
         for mask in (~is_test, is_test)
     )
     description = (
-        f"only dev.tsv, with {100 * hold_out:g}% of its questions held out to test"
+        f"only the validation set, with {100 * hold_out:g}% of its questions held out "
+        "for testing"
     )
     return Split(train, test, description)
 

@@ -70,7 +70,8 @@ def costs(results: Results) -> report.Table:
         for name, measured in results.items()
     ]
     return report.Table(
-        "Difference from the all-reduce, in percent of its loss or points of accuracy",
+        "Difference from the all-reduce, in percent for losses, and in percentage "
+        "points for accuracies",
         (
             *("task", "measure", "rate", "all-reduce"),
             *(f"send_less {ratio}" for ratio in RATIOS),
@@ -79,9 +80,9 @@ def costs(results: Results) -> report.Table:
         ),
         rows,
         [
-            "Cells with ± show the mean and standard deviation over seeds, and the "
-            "others one seed. The number in a heading is the ratio of send_less, or "
-            "the period of plain averaging.",
+            "Cells with ± show the mean and standard deviation over seeds. The other "
+            "results are from one seed. The number in a heading is the ratio of "
+            "send_less, or the period of plain averaging.",
             "† This task played no part in the design of send_less.",
         ],
     )

@@ -253,9 +253,13 @@ def _table(task: Task, comparisons: list[Comparison], seeds: int) -> report.Tabl
     )
     notes = [
         *_caption(task, [comparison.workers for comparison in comparisons], seeds),
-        f"{tuning} among {', '.join(f'{rate:g}' for rate in task.rates)}.",
+        "We tried these learning rates: "
+        f"{', '.join(f'{rate:g}' for rate in task.rates)}. {tuning}.",
     ]
-    return report.Table(task.name, [*columns, "rate"], rows, notes)
+    title = (
+        f"Results of training with each method of ordering the examples ({task.name})"
+    )
+    return report.Table(title, [*columns, "rate"], rows, notes)
 
 
 def _final(shown: Shown) -> dict[str, np.ndarray]:
@@ -280,14 +284,14 @@ def _table_of_rates(task: Task, trained: list[Trained], seeds: int) -> report.Ta
 def _caption(task: Task, workers: list[int], seeds: int) -> list[str]:
     """Returns sentences that state the data and the settings of the training."""
     momentum = f" with momentum {task.momentum:g}" if task.momentum else ""
-    penalty = f", L2 penalty {task.penalty:g}" if task.penalty else ""
-    statistic = "mean ± standard deviation over " if seeds > 1 else ""
+    penalty = f" The L2 penalty is {task.penalty:g}." if task.penalty else ""
+    statistic = "as the mean ± standard deviation over" if seeds > 1 else "with"
     settings = (
-        f"We train on {len(task.x):,} examples (workers: "
-        f"{', '.join(map(str, dict.fromkeys(workers)))}; {ordered.BATCH} examples per "
-        f"worker per step), using SGD{momentum} at a constant rate{penalty}. The "
-        f"results are those after epoch {task.epochs}, "
-        f"{statistic}{counted(seeds, 'seed')}."
+        f"We train on {len(task.x):,} examples (number of workers: "
+        f"{', '.join(map(str, dict.fromkeys(workers)))}; examples per worker and step: "
+        f"{ordered.BATCH}). The optimizer is SGD{momentum}, and its learning rate is "
+        f"constant.{penalty} The table shows the results after epoch {task.epochs}, "
+        f"{statistic} {counted(seeds, 'seed')}."
     )
     return [task.description, settings] if task.description else [settings]
 

@@ -65,8 +65,8 @@ def run(options: ErrorFeedback, output: report.Output) -> None:
             entries, setting, output.progress, title, memory
         )
         name = f"ratio_{ratio:g}"
-        table = report.comparison(found[title], f"{title}, {options.dataset}")
-        output.table(name, table)
+        caption = f"Results on {options.dataset} at the compression ratio {ratio:g}"
+        output.table(name, report.comparison(found[title], caption))
         output.chart(figures.chart(found[title], f"{title}, {options.dataset}"))
         rows += results.rows(found[title], ratio=ratio)
         # Accuracy against iterations, accuracy against bytes, and the early loss.

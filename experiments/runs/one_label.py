@@ -226,7 +226,7 @@ def _table(
     columns = (
         "settings",
         "best round, accuracy %",
-        "best round of each seed",
+        "best round, accuracy % of each seed",
         "mean of all rounds, accuracy %",
         "gradients per client per round",
     )
@@ -234,11 +234,12 @@ def _table(
         f"Each client trains LeNet on MNIST for {EPOCHS} epochs per round, in batches "
         f"of {BATCH_SIZE}, using SGD with rate 0.01, momentum 0.9, and weight decay "
         "1e-5. The table shows the accuracy of the averaged model on the first "
-        f"{test_images:,} test images, as the mean and standard deviation over "
-        f"{counted(options.seeds, 'seed')}, from seed 0 on.",
-        "The variant `plain` is `dj.local_sgd` with biases that start at zero. "
-        "`published` has all four settings of Flower's `niid_bench`, which reports "
-        "19.33 ± 11.82% in the best of 50 rounds.",
+        f"{test_images:,} test images. Figures with ± are the mean and standard "
+        f"deviation over {counted(options.seeds, 'seed')}. The seeds are numbered "
+        "from 0.",
+        "The variant `plain` is `dj.local_sgd` with biases that start at zero. The "
+        "variant `published` has all four settings of Flower's `niid_bench`. Flower "
+        "runs 50 rounds, and reports an accuracy of 19.33 ± 11.82% for the best round.",
     ]
     if options.batch_images < BATCH_SIZE:
         notes.append(
@@ -248,8 +249,9 @@ def _table(
     if options.negligible_loss:
         notes.append(
             "To save time, a client stops computing gradients for the rest of a round "
-            f"once its loss on a batch is below {options.negligible_loss:g}. Its "
-            "remaining steps in that round apply only momentum and weight decay."
+            f"once its loss on a batch is below {options.negligible_loss:g}. For the "
+            "rest of that round, only the client's momentum and the weight decay "
+            "change its model."
         )
     rounds = counted(options.rounds, "round")
     title = f"Federated averaging, {CLIENTS} clients with one digit each, {rounds}"

@@ -42,8 +42,8 @@ def iterations_table(study: Study, target: float, caption: str) -> report.Table:
     notes = [
         caption,
         "Mean ± standard deviation over seeds; in parentheses, the best rate and "
-        f"DeTAG's best rounds R. With > {study.limit:,}, no setting arrives with all "
-        "seeds.",
+        f"DeTAG's best rounds R. With > {study.limit:,}, no choice brings all seeds "
+        "to the target.",
     ]
     if any("†" in cell for row in rows for cell in row):
         notes.append("† the best R is at the edge of the grid of rounds.")
@@ -72,11 +72,11 @@ def slopes_table(study: Study, caption: str) -> report.Table:
         [
             caption,
             f"The gaps range from {max(study.gaps):.2g} to {min(study.gaps):.2g}. We "
-            "fit one line per seed, leaving out any gap at which a seed does not "
-            "arrive, and show the mean ± standard deviation of the slopes. The last "
-            "row is the slope of the term of the lower bound that depends on the gap. "
-            "The bound is for the hardest problem, so an algorithm can have a flatter "
-            "slope on our problem.",
+            "fit one line per seed, and show the mean ± standard deviation of the "
+            "slopes. If any seed misses the target on a graph, we leave that graph out "
+            "of the lines of all seeds. The last row shows how the gap-dependent term "
+            "of the lower bound grows. The bound describes the worst case, so on our "
+            "problem an algorithm can have a better slope, closer to 0.",
         ],
     )
 
