@@ -1,4 +1,4 @@
-"""Algorithms with exact averaging or gossip, from synchronous SGD to DeTAG."""
+"""Algorithms that use an all-reduce or gossip, without a compressor."""
 
 import jax
 import optax

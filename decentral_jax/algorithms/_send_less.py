@@ -1,4 +1,4 @@
-"""One call that sends fewer bytes, and chooses its settings itself."""
+"""An algorithm that chooses its own settings to reach a given saving in bytes."""
 
 import math
 import statistics

@@ -1,4 +1,4 @@
-"""ARC-Top-K: all workers send the same rows, which a sketch of their mean selects."""
+"""ARC-Top-K: all workers send the same rows of each matrix."""
 
 import dataclasses
 

@@ -1,4 +1,4 @@
-"""The compressor protocol, and codecs, from which most compressors are built.
+"""Base classes and protocols for writing your own compressor.
 
 A `Compressor` controls its exchange: it receives all leaves, communicates with the
 other workers through an `Exchange`, and returns the mean. A `Codec` is a compressor

@@ -1,4 +1,4 @@
-"""Bidirectional compression: workers average parts of the model and send them on."""
+"""Bidirectional compression: compressing both the updates and their mean."""
 
 import dataclasses
 import math

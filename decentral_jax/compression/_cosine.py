@@ -1,4 +1,4 @@
-"""Top-k sparsification of frequencies, which DeMo applies to momentum.
+"""Sending the largest coefficients of a cosine transform.
 
 Within a tile of a weight matrix, few frequencies often carry most of the change.
 """

@@ -1,4 +1,4 @@
-"""Random sparsification, with positions from a shared key instead of sent indices."""
+"""Sending random entries, at the same positions on all workers."""
 
 import dataclasses
 import math

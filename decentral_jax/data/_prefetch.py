@@ -1,4 +1,4 @@
-"""Transfers of batches to the workers' devices ahead of time."""
+"""Prefetching batches to the workers' devices."""
 
 import collections
 import logging

@@ -14,7 +14,7 @@ LOSS_PERCENT = {
 HIGHEST = {False: 200, True: 30}
 
 EXPLANATION = (
-    "The last column says how much higher the loss of small language models has ended."
+    "The last column is the rise in loss over the all-reduce, on small language models."
 )
 
 

@@ -1,4 +1,4 @@
-"""Placement of a topology's workers on machines that are connected unequally."""
+"""Reordering the workers of a graph to avoid slow network links."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Exact averaging in finitely many sparse rounds, for connected undirected graphs.
+"""Computing the exact mean with several gossip rounds.
 
 The factors are sparse matrices that respect the graph and whose product is `11^T / n`.
 DeFacto (Lu & De Sa, ICML 2021) builds its optimal algorithm on them.

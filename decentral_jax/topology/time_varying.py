@@ -1,4 +1,4 @@
-"""Time-varying topologies: sparse rounds that mix as fast as denser static graphs.
+"""Topologies whose edges change from round to round.
 
 Each function returns a `TopologySchedule`.
 """

@@ -1,4 +1,4 @@
-"""An outer step whose size follows from how well the workers agree."""
+"""An outer step that grows when the workers' changes differ from each other."""
 
 from typing import NamedTuple, cast
 

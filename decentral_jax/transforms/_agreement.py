@@ -1,4 +1,4 @@
-"""How well the workers' changes agree, and how much of them compression holds back."""
+"""Diagnostics: how similar the workers' changes are, and how much is still unsent."""
 
 import logging
 from typing import NamedTuple

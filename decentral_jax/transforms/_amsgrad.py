@@ -1,4 +1,4 @@
-"""AMSGrad with projections: the optimizer of APAM's master."""
+"""AMSGrad, a variant of Adam, and projections onto allowed parameters."""
 
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,4 +1,4 @@
-"""Replay of asynchronous training: one master applies one stale gradient per tick."""
+"""Simulated asynchronous training, in which gradients arrive late."""
 
 import math
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Gossip of compressed differences, of parameters and of gradient trackers."""
+"""Gossip with compressed messages, for parameters and for gradient trackers."""
 
 from collections.abc import Callable
 from functools import partial

@@ -1,4 +1,4 @@
-"""A correction of each worker's gradients for how its data differ from the others'."""
+"""Gradient corrections for workers whose data differ."""
 
 from typing import NamedTuple
 

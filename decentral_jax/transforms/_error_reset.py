@@ -1,4 +1,4 @@
-"""Error reset (CSER): workers apply compression errors, and average them later."""
+"""Error reset: workers keep what compression leaves out, and average it later."""
 
 from typing import NamedTuple
 

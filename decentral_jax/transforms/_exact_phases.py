@@ -1,4 +1,4 @@
-"""Exact averages of gradients in phases, on the edges of a graph."""
+"""The exact mean gradient, computed by several rounds of gossip."""
 
 from typing import NamedTuple
 

@@ -1,4 +1,4 @@
-"""GraB and its variants: example orders that keep partial sums of gradients small.
+"""Gradient balancing (GraB): choosing the order of the training examples.
 
 The module `_balancing` computes signs; this module turns them into example orders.
 """

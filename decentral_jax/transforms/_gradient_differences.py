@@ -1,4 +1,4 @@
-"""Gradients averaged from the compressed changes of each worker's gradient (EF21)."""
+"""Compression of the difference between a gradient and its estimate (EF21)."""
 
 from typing import NamedTuple
 

@@ -1,4 +1,4 @@
-"""Iterate averaging: the mean dynamics of detached error feedback."""
+"""A moving average of the model, as a simple picture of error feedback."""
 
 from typing import NamedTuple
 

@@ -1,4 +1,4 @@
-"""Example orders by kernel halving (KH-SGD), which balances pairs at random."""
+"""Kernel halving: a partly random way to order the training examples."""
 
 import math
 from typing import NamedTuple

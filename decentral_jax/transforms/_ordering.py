@@ -1,4 +1,4 @@
-"""Example orders, kept in the optimizer state.
+"""The order of the training examples, kept in the optimizer state.
 
 This module has what all methods share; those that balance gradients are in `_grab`.
 """

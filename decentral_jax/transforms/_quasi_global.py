@@ -1,4 +1,4 @@
-"""Quasi-global momentum, computed from the displacement of the mixed model."""
+"""Quasi-global momentum, computed from how the model moves, including gossip."""
 
 from typing import NamedTuple
 

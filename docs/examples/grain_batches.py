@@ -11,12 +11,14 @@ import decentral_jax as dj
 def read(
     source: Sequence[Any], workers: dj.Workers, batch_size: int, seed: int = 0
 ) -> grain.IterDataset:
-    """Returns endless batches `[workers, batch_size, ...]` of this process's workers.
+    """Returns an endless data set of batches, with arrays `[workers, batch_size, ...]`.
+
+    With several processes, a batch covers only the workers of the calling process.
 
     Args:
       source: Random-access source: `len(source)` examples, and `source[i]` is a pytree
         of arrays.
-      workers: The workers, on one axis.
+      workers: The workers. They must not be divided into groups.
       batch_size: Number of examples per worker and batch.
       seed: Seed of the order, which changes in every epoch.
     """

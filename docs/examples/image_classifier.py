@@ -19,7 +19,7 @@ NUM_WORKERS, BATCH, EPOCHS, RATE = 8, 16, 12, 0.05
 class SyncBatchNorm(nnx.Module):
     """Batch normalization with the moments of all workers' batches.
 
-    `dj.average` works in every layout, and gradients flow through it.
+    `dj.average` works on any number of devices, and gradients flow through it.
     """
 
     def __init__(self, features: int, momentum: float = 0.9):

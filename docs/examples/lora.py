@@ -108,7 +108,7 @@ def create(workers):
 
 def train_step(adapters, optimizer, images, labels, base):
     """Trains the adapters of one worker on one batch."""
-    model = nnx.merge(*base, adapters)  # holds the very variables of `adapters`
+    model = nnx.merge(*base, adapters)  # shares its variables with `adapters`
     loss, grads = nnx.value_and_grad(loss_fn, argnums=ADAPTERS)(model, images, labels)
     optimizer.update(model, grads)
     return dj.average(loss)

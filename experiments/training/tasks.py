@@ -176,11 +176,12 @@ def _qnli(
         test=(x_test, split.test.labels),
         published_rate=1e-4,
         description=(
-            f"The data are GLUE's QNLI ({split.description}), which gives "
-            f"{len(x_test):,} test pairs. The frozen encoder {options.encoder} reads "
-            f"each question together with its sentence, up to {encoder.max_tokens} "
-            "tokens in all. Its pooled output, one vector per pair, is the input of "
-            "the logistic regression."
+            f"The data are GLUE's QNLI ({split.description}). The test set has "
+            f"{len(x_test):,} test pairs, each a question and a sentence. The frozen "
+            f"encoder {options.encoder} reads each question together with its "
+            f"sentence, up to {encoder.max_tokens} tokens in all. It sums them up in "
+            "one vector, its pooled output, which is the input of the logistic "
+            "regression."
         ),
     )
 
