@@ -20,7 +20,14 @@ import zlib
 os.environ["JAX_PLATFORMS"] = "cpu"
 xla_flags = os.environ.get("XLA_FLAGS", "")
 if "--xla_backend_optimization_level" not in xla_flags:
-    xla_flags += " --xla_backend_optimization_level=0"
+    xla_flags += (
+        " --xla_backend_optimization_level=0"
+        " --xla_llvm_disable_expensive_passes=true"
+        # XLA's older code generators compile faster: three times as fast in JAX 0.10.
+        # Versions that lack one of these extra options ignore it.
+        " --xla_backend_extra_options="
+        "xla_cpu_disable_new_fusion_emitters=true,xla_cpu_disable_tiled_emitter=true"
+    )
 # XLA obeys the last of equal flags.
 os.environ["XLA_FLAGS"] = f"{xla_flags} --xla_force_host_platform_device_count=8"
 os.environ["JAX_NUMPY_DTYPE_PROMOTION"] = "strict"
@@ -92,6 +99,16 @@ def keep_compiled_programs(folder):
     """
     jax.config.update("jax_compilation_cache_dir", str(folder))
     jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
+
+
+def pytest_sessionfinish():
+    """Lets the process end soon.
+
+    pytest and Python would search all of JAX's caches for garbage several more times,
+    for about ten seconds. One search suffices to warn of files that were left open.
+    """
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_collection_modifyitems(config, items):

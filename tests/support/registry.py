@@ -373,7 +373,9 @@ def _powersgd(g, x, lr, steps):
     """Sends the whole bias, and the kernel, [2, 3], as two factors of rank 1."""
     bias, kernel = slice(0, 4), slice(4, 10)
     with jax.enable_x64(True):
-        q0 = np.asarray(C.low_rank(1).start(np.zeros((2, 3))))
+        # Compiled as a whole, like the algorithm: XLA then rounds the random float32
+        # numbers in the same way.
+        q0 = np.asarray(jax.jit(lambda: C.low_rank(1).start(np.zeros((2, 3))))())
     whole = compression.def_sgd(
         only(bias, g, (4,)), x[bias], 8, lr, steps, lambda t, i, v: v, 0.0, 0.5
     ).params
