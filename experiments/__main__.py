@@ -1,10 +1,17 @@
 """Starts the command line of the experiments, which `experiments.commands` defines."""
 
+import gc
 import os
 import sys
 
 # Modules that the extra `experiments` installs.
 EXTRA = ("flax", "matplotlib", "plotly", "rich", "sklearn", "tyro")
+# The command `quick` compiles for longer than it trains, so XLA optimizes less for it.
+# Versions of XLA that lack the extra option ignore it.
+FAST_COMPILING = (
+    "--xla_backend_optimization_level=1 --xla_llvm_disable_expensive_passes=true "
+    "--xla_backend_extra_options=xla_cpu_disable_new_fusion_emitters=true"
+)
 
 
 def main() -> None:
@@ -14,6 +21,12 @@ def main() -> None:
     Ctrl-C, also while modules are being imported, and with status 141 if the reader of
     the output has closed it.
     """
+    # Imports and tracing create millions of objects, and hardly any garbage. Let Python
+    # look for it less often.
+    gc.set_threshold(100_000, 20, 100)
+    if sys.argv[1:2] == ["quick"]:
+        # XLA obeys the last of equal flags, so the user's flags come last.
+        os.environ["XLA_FLAGS"] = f"{FAST_COMPILING} {os.environ.get('XLA_FLAGS', '')}"
     try:
         from experiments import commands
 

@@ -8,6 +8,7 @@ logistic regression sees the same inputs as in the papers. Labels are int32, sha
 `[N]`.
 """
 
+import importlib.metadata
 import io
 import math
 import numbers
@@ -31,6 +32,7 @@ DATASETS = ("digits", "mnist", "cifar10")
 
 # 1,440 training images in total, which 8, 10, 16, and 32 workers share evenly.
 _DIGITS_TRAIN_PER_CLASS = 144
+_DIGITS_FILE = "sklearn/datasets/data/digits.csv.gz"
 _DIGITS_SEED = 0
 
 _MNIST_FILES = (
@@ -105,10 +107,12 @@ def load_digits() -> Dataset:
     Returns:
       The data set, with images `[N, 8, 8, 1]` in [0, 1] in a fixed random order.
     """
-    # Imported here because the import takes about a second, and only digits need it.
-    from sklearn import datasets
-
-    images, labels = datasets.load_digits(return_X_y=True)
+    # Read the file without importing scikit-learn. After a new installation, that
+    # import takes five seconds, in which Python compiles much of SciPy.
+    package = importlib.metadata.distribution("scikit-learn")
+    rows = np.loadtxt(str(package.locate_file(_DIGITS_FILE)), delimiter=",")
+    images = rows[:, :-1]
+    labels = rows[:, -1]
     rng = np.random.default_rng(_DIGITS_SEED)
     # Choose the training images at random, but the same number from each class.
     is_train = np.zeros(labels.size, bool)

@@ -136,6 +136,7 @@ def run(options: Quick, output: report.Output) -> None:
         "quick",
         resuming.memory(options),
         options.network,
+        at_once=2,
     )
     title = (
         f"{counted(options.workers, 'worker')}, {options.mbit:g} Mbit/s, latency "

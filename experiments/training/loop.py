@@ -104,7 +104,7 @@ def train(
     # Pass the data as arguments of the program: XLA would try to fold constants.
     x_train, y_train, x_test, y_test = map(jnp.asarray, setting.dataset[:4])
     data = _as_bytes(x_train), y_train, x_test, y_test
-    start, advance, measure = _programs(make, setting, levels)
+    start, advance, averaged = _programs(make, setting, levels)
     runs = jax.jit(start)(rates, _initial(setting.model, keys, x_train[:1]))
     curves, seconds = [], 0.0
     if unfinished is not None and unfinished.exists():
@@ -115,16 +115,26 @@ def train(
         on_progress(len(curves) / setting.evaluations)
     batches = itertools.islice(_batches(setting), len(curves), None)
     calls = next(batches)
+    averaged = jax.jit(averaged)
+    axes = tuple(worker_axes(levels, setting.num_workers))
+
+    def measure(runs):
+        params, _ = runs
+        quality = _quality(
+            setting.model, setting.measured, setting.sequential, averaged(runs), data
+        )
+        return jax.device_get((*quality, _consensus(setting.hostile, axes, params)))
+
     # Compile before the clock starts.
     advance = jax.jit(advance, donate_argnums=2)
     advance = advance.lower(rates, calls[0], runs, data).compile()
-    measure = jax.jit(measure).lower(runs, data).compile()
+    measure(runs)
     begin = time.perf_counter() - seconds
     while len(curves) < setting.evaluations:
         for batch in calls:
             runs = advance(rates, batch, runs, data)
         calls = next(batches)
-        curves.append(jax.device_get(measure(runs, data)))
+        curves.append(measure(runs))
         on_progress(1 / setting.evaluations)
         now = time.perf_counter() - begin
         if unfinished is not None and now - seconds > SAVE_AFTER:
@@ -247,38 +257,22 @@ def worker_axes(levels: Mapping[str, int] | None, num_workers: int) -> dict[str,
 def _programs(
     make: Callable, setting: Setting, levels: Mapping[str, int] | None
 ) -> tuple[Callable, Callable, Callable]:
-    """Builds three functions of all runs: initialization, training, and measurement.
+    """Builds three functions of all runs, which map over rates and seeds.
 
-    All of them map over rates and seeds.
+    They initialize the runs, train them, and return the model to evaluate of each.
     """
     model, n = setting.model, setting.num_workers
     levels = worker_axes(levels, n)
     axes, sizes = tuple(levels), tuple(levels.values())
 
-    def logits_fn(params, x, **options) -> jax.Array:
-        return cast(jax.Array, model.apply({"params": params}, x, **options))
-
-    def loss_fn(params, x, y, **options):
-        logits = logits_fn(params, x, **options)
-        return optax.softmax_cross_entropy_with_integer_labels(logits, y).mean()
-
     def gradient(params, batch, x_train, scale, y_train):
         x, y = _inputs(x_train[batch], scale), y_train[batch]
         # The batch, which is random, determines the random numbers.
         rngs = {"dropout": jax.random.fold_in(jax.random.key(0), batch[0])}
-        return jax.grad(loss_fn)(params, x, y, train=True, rngs=rngs)
-
-    def measured(params, data):
-        (x_train, scale), y_train, x_test, y_test = data
-        x_train, y_train = x_train[: setting.measured], y_train[: setting.measured]
-        loss = loss_fn(params, _inputs(x_train, scale), y_train)
-        test_loss = loss_fn(params, x_test, y_test)
-        hits = logits_fn(params, x_test).argmax(-1) == y_test
-        return loss, test_loss, hits.mean()
+        return jax.grad(_loss)(params, model, x, y, train=True, rngs=rngs)
 
     if setting.sequential:
         gradient = jax.custom_batching.sequential_vmap(gradient)
-        measured = jax.custom_batching.sequential_vmap(measured)
 
     def start(rate, params):
         def replicate(x):
@@ -304,26 +298,72 @@ def _programs(
             worker = jax.vmap(worker, axis_name=axis)
         return worker(batches.reshape(*sizes, *batches.shape[1:]), run)
 
-    def measure(run, data):
+    def averaged(run):
         def worker(run):
             params, opt_state = run
             shown = _without(setting.hostile, params, axes)
-            averaged = dj.eval_params(opt_state, shown, axes)
-            # Hostile workers, which have the mean, have a distance of 0.
-            correct = 1 - len(setting.hostile) / n
-            distance = dj.consensus_distance(shown, axes) / math.sqrt(correct)
-            return averaged, distance
+            return dj.eval_params(opt_state, shown, axes)
 
-        # The measurements are equal on all workers, and are returned once.
-        for axis in reversed(axes):
-            worker = jax.vmap(worker, axis_name=axis, out_axes=None)
-        averaged, consensus = worker(run)
-        return *measured(averaged, data), consensus
+        return _once(worker, axes)(run)
 
     if setting.sequential:
         advance = jax.custom_batching.sequential_vmap(advance)
     # Map over seeds, then over rates. All rates share initial models and batches.
     start = jax.vmap(jax.vmap(start, (None, 0)), (0, None))
     advance = jax.vmap(jax.vmap(advance, (None, 0, 0, None)), (0, None, 0, None))
-    measure = jax.vmap(jax.vmap(measure, (0, None)), (0, None))
-    return start, advance, measure
+    return start, advance, jax.vmap(jax.vmap(averaged))
+
+
+@functools.partial(jax.jit, static_argnums=(0, 1, 2))
+def _quality(
+    model: nn.Module, measured: int | None, sequential: bool, params: Any, data: Any
+) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """Returns train loss, test loss, and test accuracy of one model per rate and seed.
+
+    Like `_consensus`, it does not depend on the algorithm, so that a comparison
+    compiles it only once. The first three arguments are fields of `Setting`.
+    """
+
+    def quality(params, data):
+        (x_train, scale), y_train, x_test, y_test = data
+        inputs = _inputs(x_train[:measured], scale)
+        loss = _loss(params, model, inputs, y_train[:measured])
+        test_loss = _loss(params, model, x_test, y_test)
+        hits = _logits(params, model, x_test).argmax(-1) == y_test
+        return loss, test_loss, hits.mean()
+
+    each = jax.custom_batching.sequential_vmap(quality) if sequential else quality
+    return jax.vmap(jax.vmap(each, (0, None)), (0, None))(params, data)
+
+
+@functools.partial(jax.jit, static_argnums=(0, 1))
+def _consensus(
+    hostile: tuple[int, ...], axes: tuple[str, ...], params: Any
+) -> jax.Array:
+    """Returns the consensus distance of the workers, for each rate and seed."""
+
+    def worker(params):
+        n = math.prod(map(lax.axis_size, axes))
+        distance = dj.consensus_distance(_without(hostile, params, axes), axes)
+        # Hostile workers, which have the mean, have a distance of 0.
+        return distance / math.sqrt(1 - len(hostile) / n)
+
+    return jax.vmap(jax.vmap(_once(worker, axes)))(params)
+
+
+def _once(worker: Callable, axes: tuple[str, ...]) -> Callable:
+    """Maps a function over all workers, and returns their equal results only once."""
+    for axis in reversed(axes):
+        worker = jax.vmap(worker, axis_name=axis, out_axes=None)
+    return worker
+
+
+def _logits(params: Any, model: nn.Module, x: jax.Array, **options: Any) -> jax.Array:
+    return cast(jax.Array, model.apply({"params": params}, x, **options))
+
+
+def _loss(
+    params: Any, model: nn.Module, x: jax.Array, y: jax.Array, **options: Any
+) -> jax.Array:
+    logits = _logits(params, model, x, **options)
+    return optax.softmax_cross_entropy_with_integer_labels(logits, y).mean()

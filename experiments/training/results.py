@@ -1,6 +1,7 @@
 """Trains the algorithms of a comparison, and stores the result of each."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -80,8 +81,9 @@ def run_all(
     title: str,
     memory: Memory,
     network: Network | None = None,
+    at_once: int = 1,
 ) -> list[Result]:
-    """Trains algorithms one after the other, and shows a progress bar.
+    """Trains algorithms, and shows a progress bar.
 
     Algorithms that an interrupted run has finished are not trained again.
 
@@ -93,6 +95,8 @@ def run_all(
       memory: Storage of finished runs.
       network: Machines and links that determine the simulated seconds; the default
         `Network()` if None.
+      at_once: Number of algorithms that train at the same time. More than 1 is for
+        short runs: Python then traces one algorithm while XLA compiles another.
 
     Returns:
       One result per algorithm.
@@ -102,29 +106,36 @@ def run_all(
     """
     check_entries(entries, setting.rates[0])
     network = network or Network()
-    results = []
+    done = dict.fromkeys(entries, 0.0)  # the share of each algorithm's training
+
+    def result_of(name: str) -> Result:
+        entry = entries[name]
+        part = f"{title}: {name}"
+
+        def advance(share: float) -> None:
+            done[name] = min(1.0, done[name] + share)
+            bar.update(part, sum(done.values()))
+
+        def run() -> dict[str, Any]:
+            state = memory.unfinished(part)
+            return train(entry.make, setting, advance, entry.levels, state)._asdict()
+
+        advance(0.0)
+        curves = Curves(**memory.recall(part, run))
+        advance(1.0)
+        log = step_log(entry.make, setting, entry.levels)
+        sent = bytes_sent(log, setting.iterations)
+        seconds = network.seconds(entry, log, setting.num_workers, setting.iterations)
+        at = curves.iteration
+        return Result(name, curves, sent[at] / 1e6, seconds[at], setting.rates)
+
     with progress.bar(title, len(entries)) as bar:
-        for name, entry in entries.items():
-            bar.update(f"{title}: {name}", len(results))
-
-            part = f"{title}: {name}"
-
-            def run(entry=entry, part=part):
-                state = memory.unfinished(part)
-                return train(
-                    entry.make, setting, bar.advance, entry.levels, state
-                )._asdict()
-
-            curves = Curves(**memory.recall(part, run))
-            log = step_log(entry.make, setting, entry.levels)
-            sent = bytes_sent(log, setting.iterations)
-            at = curves.iteration
-            seconds = network.seconds(
-                entry, log, setting.num_workers, setting.iterations
-            )
-            results.append(
-                Result(name, curves, sent[at] / 1e6, seconds[at], setting.rates)
-            )
+        if at_once == 1:
+            # In the main thread, Ctrl-C interrupts the training at once.
+            results = list(map(result_of, entries))
+        else:
+            with ThreadPoolExecutor(at_once) as threads:
+                results = list(threads.map(result_of, entries))
         bar.update(title, len(entries))
     return results
 

@@ -63,6 +63,9 @@ BOUNDED = {
     "they read the certificates that the user's environment names": {
         "sites/_store.py": "Path(bundle).read_bytes",
     },
+    "it reads a file that is installed with scikit-learn": {
+        "experiments/data/images.py": "np.loadtxt",
+    },
     "they read the repository or the kernel, or copy files of a model": {
         "planning/_reach.py": "Path('/proc/sys/net/ipv4/ip_local_port_range')"
         ".read_text",
