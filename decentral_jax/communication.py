@@ -46,8 +46,9 @@ class Collective:
       kind: "ppermute", "all-reduce", "all-gather", "all-to-all", or "reduce-scatter".
       axis: Name of the axis. For a collective over several axes, their names are joined
         by commas.
-      count: How often such a collective runs in one call of the measured function. A
-        collective that is applied to several arrays at once counts once per array.
+      count: How often such a collective runs in one call of the measured function. For
+        example, a `jax.lax.psum` of three arrays counts three times. Small arrays that
+        this library joins into one message count once.
       bytes_sent: Bytes that one worker sends in one call, in all these collectives
         together.
       pairs: For "ppermute", the pairs `(sender, receiver)` of worker indices along the

@@ -37,22 +37,24 @@ def eval_params(
     returns the derived model. The algorithm may be wrapped in `optax.chain`,
     `optax.masked`, or `optax.partition`. If a mask hides some leaves from the
     algorithm, `eval_params` takes those leaves from `params`, and averages them, too.
+    To use a mask with an algorithm of your own, give its state a field with the same
+    tree structure as the parameters. This field shows which leaves are hidden.
 
     The mean includes leaves that the workers never exchange during training, such as a
     layer that each worker trains alone. Integer leaves are returned unchanged.
 
     Some leaves, such as frozen ones, may be equal on all workers. If no worker has more
     than one device, the workers detect such leaves by comparing a checksum of each
-    leaf. This takes 8 bytes per leaf. A leaf whose checksums match is returned
-    unchanged, because averaging it could introduce a rounding error. If that leaf
-    occupies 1 MiB or more, the workers normally do not even send it. If you count the
-    traffic of `eval_params` with `dj.communication_cost`, the count still includes all
-    leaves, because their values are not known.
+    leaf. For this comparison, they exchange 8 bytes per leaf in an all-reduce. A leaf
+    whose checksums match is returned unchanged, because averaging it could introduce a
+    rounding error. If that leaf occupies 1 MiB or more, the workers normally do not
+    even send it. `dj.communication_cost` still counts such a leaf as sent, because it
+    only traces `eval_params`, and cannot see which leaves are equal.
 
     If each worker has several devices, checksums would need extra communication among
-    these devices. `eval_params` therefore checks only the leaves that are likely to be
-    frozen: those that you have hidden from the algorithm, for example with
-    `optax.masked`. It sends and averages all other floating-point leaves.
+    these devices. `eval_params` therefore checks only the leaves that appear frozen in
+    the optimizer state, such as those that `optax.masked` hides from `dj.local_sgd`. It
+    sends and averages all other floating-point leaves.
 
     Args:
       opt_state: The optimizer state, as `init` and `update` return it. For an

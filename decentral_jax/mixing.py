@@ -82,9 +82,9 @@ def mix(
     which the round normally computes with an all-reduce.
 
     With `active`, some workers can skip the round. Let :math:`a_i` be 1 if worker
-    :math:`i` takes part, and 0 if it is missing. A missing worker keeps its tree, and
-    each of its neighbors uses its own tree in place of the missing one. Nothing then
-    moves to or from the missing worker, so the mean over all workers does not change.
+    :math:`i` takes part, and 0 if it is missing. A missing worker's tree does not
+    change. The other workers ignore that tree, and give its weight to their own trees
+    instead. The mean over all workers therefore does not change.
     The round computes
 
     .. math:: x_i \leftarrow x_i + a_i \sum_j W_{ij} a_j (x_j - x_i)
@@ -100,9 +100,10 @@ def mix(
     precision of `wire_dtype`, which is 8 significant bits for bfloat16.
 
     For a float32 tree, `wire_dtype="bfloat16"` usually halves the bytes that are sent.
-    If the round is an all-reduce, the saving can be smaller. Unlike `dj.average`, the
-    round sends the resulting mean back to the workers in float32. With eight workers on
-    eight devices, for example, bfloat16 then saves only a quarter of the bytes.
+    If the round is an all-reduce, the saving can be smaller. An all-reduce first
+    collects the values, and then distributes their mean. `dj.average` rounds that mean
+    to `wire_dtype`, but `dj.mix` distributes it in float32. With eight workers on eight
+    devices, for example, bfloat16 then saves only a quarter of the bytes.
 
     Args:
       tree: This worker's pytree of floating-point arrays.
@@ -116,9 +117,10 @@ def mix(
       active: Whether this worker takes part in the round: a boolean, for example
         `dj.sample_active(step, missing=2)`. None means that all workers take part. If
         you pass `active`, the mixing matrix must be symmetric, its rows must sum to 1,
-        and no entry may be negative. Every worker, even a missing one, then sends its
-        value of `active` along with its message. A missing worker's values never affect
-        other workers, even if they are NaN.
+        and no entry may be negative. A missing worker must still call `dj.mix`, and
+        still sends its messages. Each message includes the sender's value of `active`,
+        which tells the receiver whether to ignore the message. A missing worker's
+        values never affect other workers, even if they are NaN.
       wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". Arrays of a
         wider dtype are rounded to this dtype, except for complex arrays. If you pass
         `wire_dtype`, `topology.is_stable` must be True. Stable means that gossip
@@ -177,7 +179,8 @@ def average(
     cut into one part per worker. Worker :math:`i` receives part :math:`i` of every
     worker's arrays, and averages these parts in at least float32. It then rounds the
     mean to `wire_dtype`, and sends it to all workers. With one device per worker, the
-    whole procedure sends as many bytes as `jax.lax.pmean` of arrays in `wire_dtype`.
+    whole procedure sends as many bytes as `jax.lax.pmean` of arrays in `wire_dtype`,
+    plus a little padding.
 
     For bfloat16, each of the two roundings has a relative error of at most 0.4%. An
     error of that size can change a parameter more than a training step does. Therefore,

@@ -106,8 +106,9 @@ def def_sgd(
     Like `dj.ef_sgd`, but each worker computes its gradient as if part of its residual
     had already been applied to the model. The residual :math:`e_i` is what compression
     has left out so far. The gradient is computed at :math:`x - \lambda e_i`, where
-    :math:`x` is the shared model and :math:`\lambda` is `detach`. The name says that
-    this point is detached from the shared model. See `dj.error_feedback`.
+    :math:`x` is the shared model and :math:`\lambda` is `detach`. The algorithm is
+    called "detached" because it computes the gradient away from the shared model. See
+    `dj.error_feedback`.
 
     With a `period` above 1, the workers take local steps between exchanges. An exchange
     first updates :math:`x` and :math:`e_i`, and then sets the worker's parameters to
@@ -268,8 +269,8 @@ def demo(
        - \gamma\,\mathrm{sign}\Bigl(\sum_j C(m_j)\Bigr), \qquad
        m_i \leftarrow m_i - C(m_i).
 
-    In this equation, the sum over :math:`j` stands for a mean. Each frequency is
-    averaged over only those workers that have sent it.
+    The sum over :math:`j` is a simplification. In fact, each frequency is averaged over
+    those workers that have sent it.
 
     Args:
       learning_rate: :math:`\gamma`, a number or a schedule.
@@ -354,9 +355,10 @@ def cser(
 
     The workers average a compressed part of their updates, and each worker applies the
     rest of its update only to its own model. The sum of a worker's unsent parts is
-    called its error. Every `period` steps, the workers also send a compressed part of
-    their errors. In its own model, each worker then replaces its part by the mean of
-    all workers' parts. This exchange is called a reset. See `dj.error_reset`.
+    called its error. Every `period` steps, the workers also exchange their compressed
+    errors. Each worker then subtracts its own compressed error from its model, and adds
+    the mean of all compressed errors. This exchange is called a reset. See
+    `dj.error_reset`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -504,13 +506,14 @@ def beer(
     these estimates are averaged by compressed gossip. A worker's estimate of the mean
     gradient is called its tracker, as in `dj.dsgt`. See `dj.compressed_tracking`.
 
-    As in `dj.choco_sgd`, gossip uses an approximate copy of each worker's model and
-    tracker. In each step, a worker sends the compressed differences between the true
-    values and their copies. These differences are then added to the copies.
+    As in `dj.choco_sgd`, gossip uses an approximate copy of each worker's model. BEER
+    also keeps such a copy of each tracker. In each step, a worker sends the compressed
+    differences between the true values and their copies. These differences are then
+    added to the copies.
 
     `dj.beer` differs from the BEER paper in how the copies start. In the paper, the
-    copies are zero when gossip first uses them. In `dj.beer`, the copies then hold the
-    compressed initial models and trackers.
+    copies start at zero. In `dj.beer`, the first gossip of the models already uses the
+    compressed initial models as copies. The same holds for the trackers.
 
     MoTEF is a variant for noisy gradients. It applies BEER to a moving average of the
     gradients. The last line of the example builds this variant.

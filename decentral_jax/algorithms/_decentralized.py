@@ -107,8 +107,9 @@ def d2(
 ) -> Optimizer:
     r"""D2: gossip with a correction for workers with different data.
 
-    Like `dj.d_psgd`, but with a correction that keeps each model from drifting toward
-    the optimum of its worker's data. Each step computes
+    Like `dj.d_psgd`, but with a correction. If the optimizer is SGD, this correction
+    keeps each model from drifting toward the optimum of its worker's data. Each step
+    computes
     :math:`X_{t+1} = W (2 X_t - X_{t-1} - \gamma (G_t - G_{t-1}))`, where :math:`t`
     counts the steps. If a worker's data add the same bias to two consecutive gradients,
     this bias cancels in :math:`G_t - G_{t-1}`. See `dj.exact_diffusion`, which also
@@ -228,7 +229,8 @@ def detag(
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
-      topology: A graph of workers from `dj.topology`.
+      topology: A graph of workers from `dj.topology`. It must be static and symmetric.
+        `dj.accelerated_tracking` lists all requirements.
       rounds: :math:`R`, the number of gradients and of gossip rounds in a phase.
       when: When the gossip rounds take place. With "every_step", each iteration
         performs one round. With "phase_end", the last iteration of a phase performs all

@@ -100,14 +100,14 @@ def scaffold(
 
     The correction :math:`c_i` starts at 0, and is added to the optimizer's update. Each
     exchange sets :math:`c_i \leftarrow c_i + (\bar x - x_i) / H`, where :math:`\bar x`
-    is the mean of the models, and :math:`H` is the period. The size of the correction
-    thus fits the learning rate of earlier periods. If the learning rate changes much
-    from one period to the next, the correction becomes inaccurate. See
+    is the mean of the models, and :math:`H` is the period. The correction is computed
+    from earlier steps, so it scales with their learning rate. If the learning rate
+    changes much from one period to the next, the correction becomes inaccurate. See
     `dj.exact_diffusion`.
 
     In this version of SCAFFOLD, all workers take part in every exchange. To exchange
-    with neighbors only, use `dj.d2` with a `period`. If your optimizer is Adam, use
-    `dj.drift_correction` instead of SCAFFOLD to correct the drift.
+    with neighbors only, use `dj.d2` with a `period`. If your optimizer is Adam, replace
+    SCAFFOLD by a chain of `dj.drift_correction` and `dj.local_sgd`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -297,11 +297,11 @@ def diloco(
         and has its own :math:`z`. By default, all workers average together.
       fragments: Number of parts into which the model is divided. Each part is exchanged
         in a different step of the period, which lowers the peak traffic.
-      delay: Number of steps for which the workers keep training while the model, or one
-        of its parts, is being exchanged. `delay` must be less than
-        `period // fragments`. When the result of the exchange arrives, it overwrites
-        what the workers have learned in the meantime. To keep some of that progress,
-        set `blend`.
+      delay: Number of steps that the workers take between sending the model, or one of
+        its parts, and adopting the result. All communication runs within the first of
+        these steps. `delay` must be less than `period // fragments`. The result
+        overwrites what the workers have learned in the meantime. To keep some of that
+        progress, set `blend`.
       blend: The fraction of its own parameters that a worker keeps when the new common
         model arrives, in [0, 1]. With 0, the common model replaces them completely.
       exchange: A transformation that averages the workers' changes, and so replaces the
@@ -482,7 +482,8 @@ def mtgc(
     Like `dj.hl_sgd`, but each local step adds one correction for the drift of the
     worker and one for the drift of its hub. A hub is a group of workers. If the data
     differ, each worker's model drifts toward the optimum of that worker's data.
-    Likewise, each hub's mean model drifts toward the optimum of that hub's data. See
+    Likewise, each hub's mean model drifts toward the optimum of that hub's data. The
+    corrections counter both drifts if the optimizer is SGD. See
     `dj.multi_level_correction`.
 
     A worker's own correction restarts from 0 whenever all workers average together.
@@ -490,8 +491,9 @@ def mtgc(
     corrected. With `q=1`, it is not corrected at all, because every average includes
     all workers.
 
-    The size of the corrections fits the learning rate of earlier steps. If the learning
-    rate changes much between two averages, the corrections become inaccurate.
+    The corrections are computed from earlier steps, so they scale with the learning
+    rate of those steps. If the learning rate changes much between two averages, the
+    corrections become inaccurate.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass

@@ -105,8 +105,9 @@ class Checkpoints:
 
     - Of the current run, it keeps the latest complete checkpoints, with at most one per
       step. `keep` says how many. It deletes the run's other checkpoints.
-    - It deletes older unfinished checkpoints of other runs, if it has skipped them
-      before with a warning, for example in `restore`.
+    - Other runs may have left unfinished checkpoints. The object deletes such a
+      checkpoint if it comes before the new one, and if the object has already warned
+      about it, for example in `restore`.
     - When it deletes a checkpoint, it also removes the remains of any interrupted
       deletion.
 
@@ -267,17 +268,20 @@ class Checkpoints:
         - Each optax transformation keeps its state if the arrays of that state, such as
           Adam's moments, were equal on all old workers. If one array differed, the
           whole state of that transformation is initialized again. Scalars, such as a
-          step counter, are exempt from this comparison: they are averaged.
-        - Two kinds of states are always initialized again: that of
-          `optax.contrib.schedule_free`, and those that this library keeps for
-          communication, such as the residuals of error feedback. A warning names the
-          states that are initialized again.
+          step counter, are exempt from this comparison: they are averaged. PRNG keys
+          are exempt, too: if they differed, each worker gets a new key.
+        - Some states are initialized again even if they were equal on all old workers.
+          This applies to `optax.contrib.schedule_free`, and to most of this library's
+          own states, such as the residuals of error feedback. The library's counters
+          for learning-rate schedules continue. A warning names the states that are
+          initialized again.
         - The state may also hold arrays that belong neither to the parameters nor to an
           optimizer, such as batch statistics. Such an array is kept if it was equal on
           all old workers. Floating-point arrays that differed are averaged. Integer and
           Boolean arrays that differed are converted by the function that you pass as
           `integers`. PRNG keys that differed are replaced by a new key for each worker.
-          This holds for keys from both `jax.random.key` and `jax.random.PRNGKey`.
+          Any uint32 array of the shape `[..., 2]` counts as a key, too, because
+          `jax.random.PRNGKey` returns such arrays.
 
         The arguments `init`, `parts`, and `integers` are used only for this conversion.
 
@@ -297,7 +301,8 @@ class Checkpoints:
             a single train state with the fields `params` and `opt_state`. Here,
             `params` may also be a dictionary of Flax variables, with the parameters
             under the key `"params"`. `restore` also recognizes a dictionary or object
-            that holds an nnx optimizer, and holds the nnx model under the name `model`.
+            that holds both an nnx optimizer and an nnx model. The model's key or
+            attribute should be named `model`.
           integers: A function `(path, old)` that converts an integer array that
             differed between the old workers, such as a count of tokens. `path` is a
             string that locates the array in the state, and `old` is a NumPy array

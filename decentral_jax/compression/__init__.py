@@ -1,4 +1,4 @@
-"""A compressor computes the mean of the workers' arrays from shortened copies.
+"""A compressor shortens each worker's arrays, and also averages them over the workers.
 
 To construct a compressor, call one of the lowercase functions, such as `top_k`. To
 write your own compressor, implement `Compressor`, `Codec`, or `Selection`.

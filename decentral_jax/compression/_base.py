@@ -82,8 +82,8 @@ class Compressor(Protocol):
 
         The memory is a pytree of arrays, and must stay equal on all workers. Return
         `()` if you need no memory. The method `average` later receives arrays of the
-        same shapes as `leaves`. Their dtypes can differ, for example if the gradients
-        and the parameters have different dtypes.
+        same shapes as `leaves`, but possibly of other dtypes. For example, `init` may
+        receive float32 parameters, and `average` bfloat16 gradients.
         """
         raise NotImplementedError
 
@@ -102,9 +102,10 @@ class Compressor(Protocol):
           feedback does not correct any deviation from that mean. `memory` is the new
           memory. The arrays in `own` and `mean` must have the same shapes as those in
           `leaves`. The dtypes of `mean` must also match those of `leaves`, but the
-          dtypes of `own` may be wider. If you use `Exchange.rounded_mean`, add its
-          correction to `own` in float32, so that error feedback makes up for the
-          rounding.
+          dtypes of `own` may be wider. To average half-precision arrays, you can call
+          `Exchange.rounded_mean`. It returns the rounded mean, and this worker's part
+          of the rounding error. Add that part to `own` in float32, so that error
+          feedback corrects the error later.
         """
         raise NotImplementedError
 
@@ -232,7 +233,10 @@ class Codec:
     def encode(
         self, key: jax.Array, leaves: list[jax.Array], exchange: Exchange
     ) -> tuple[list, Callable[[list], list[jax.Array]]]:
-        """Compresses this worker's leaves; `key` must be equal on all workers.
+        """Compresses this worker's leaves.
+
+        Pass the same `key` on all workers. If the codec is not linear, this method
+        derives a different key for each worker from it.
 
         Returns:
           A pair `(payloads, decode)`. `payloads` holds this worker's payloads. The

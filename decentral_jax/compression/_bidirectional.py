@@ -152,8 +152,8 @@ def bidirectional(codec: Codec, back: Codec | None = None) -> Bidirectional:
     If the two codecs are the same and the leaves are large, each worker sends about
     :math:`2 \frac{n-1}{n}` times the size of one compressed update. For comparison, in
     an all-reduce, each worker sends :math:`2 \frac{n-1}{n}` times the size of an
-    uncompressed update. Without `bidirectional`, each worker sends its whole compressed
-    update to each of the :math:`n - 1` other workers.
+    uncompressed update. If you use a codec such as `sign` without `bidirectional`, each
+    worker sends its whole compressed update to each of the :math:`n - 1` other workers.
 
     If you pass this compressor to `dj.error_feedback`, later exchanges make up for the
     errors of both codecs, :math:`C` and :math:`C'`.

@@ -25,10 +25,11 @@ class Loader(Iterator[PyTree]):
     them and begins the next pass. All batches are therefore full. The order within a
     shard depends only on the seed, the worker's index, and the number of the pass.
 
-    `next(loader)` returns NumPy arrays `[workers, batch_size, ...]`. In a job with
-    several processes, the first axis covers only the workers of the calling process. To
-    put the arrays on the devices, call `workers.shard(batch, local=True)`, or wrap the
-    loader in `dj.data.prefetch`.
+    `next(loader)` returns NumPy arrays `[workers, batch_size, ...]`. If the workers are
+    divided into groups, the shape begins with `[groups, workers_per_group]` instead. In
+    a job with several processes, the arrays cover only the workers of the calling
+    process. To put the arrays on the devices, call `workers.shard(batch, local=True)`,
+    or wrap the loader in `dj.data.prefetch`.
 
     Args:
       data: A pytree of NumPy arrays `[examples, ...]`, such as `(images, labels)`.
@@ -164,8 +165,8 @@ class Loader(Iterator[PyTree]):
 
         If the number of workers has changed, the shards are different, so the loader
         cannot continue the earlier order of examples. It logs a warning, and continues
-        in a new order. It converts the position so that the run's total number of
-        examples read stays about the same.
+        in a new order. It also converts the count of batches, so that the count still
+        stands for about the number of examples that all workers have read so far.
         """
         if state is None:
             raise ValueError(
@@ -277,10 +278,11 @@ def split(data: PyTree, workers: Workers) -> tuple[PyTree, np.ndarray]:
     Returns:
       A pair `(parts, weight)` to pass to `workers.shard`. `parts` has the same pytree
       structure as `data`, with arrays `[workers, examples_per_worker, ...]`. `weight`
-      is a float32 array `[workers, examples_per_worker]`. The padding has the weight 0.
-      All real examples have the same weight, which is chosen so that `weight.mean()` is
-      1. To get the mean of a metric over all examples, compute `mean(weight * metric)`
-      on each worker, and average over the workers.
+      is a float32 array `[workers, examples_per_worker]`. If the workers are divided
+      into groups, both shapes begin with `[groups, workers_per_group]` instead. The
+      padding has the weight 0. All real examples have the same weight, which is chosen
+      so that `weight.mean()` is 1. To get the mean of a metric over all examples,
+      compute `mean(weight * metric)` on each worker, and average over the workers.
 
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp, numpy as np

@@ -219,10 +219,13 @@ class CSV(_RowFile):
     """Writes comma-separated values: a header, and one row per call of `log`.
 
     In a new file, the first call determines the columns: `step`, and the metrics of
-    that call. If you continue a file and any of its rows remain, the columns stay the
-    same. If a call lacks the metric of a column, that cell stays empty. If you log a
-    metric that has no column, `log` raises a `ValueError`. The arguments `path` and
-    `start` have the same meaning as for `JSONLines`.
+    that call. If a call lacks the metric of a column, that cell stays empty. If you log
+    a metric that has no column, `log` raises a `ValueError`.
+
+    The arguments `path` and `start` have the same meaning as for `JSONLines`: `start`
+    continues a file, and removes the rows of later steps. The file keeps its columns,
+    unless all rows are removed. If a crash has cut a row short within its last cell,
+    the logger may keep that row, and then logs a warning.
 
     If a metric's name begins with `=`, `+`, `-`, or `@`, a spreadsheet program could
     interpret it as a formula. To prevent this, the logger writes an apostrophe before

@@ -69,11 +69,10 @@ class PlannedStep:
       state: Bytes of optimizer state per worker. If you passed no optimizer to `plan`,
         this number assumes plain SGD.
       call: Python code that constructs the algorithm. In it, the name `optimizer`
-        stands for your optimizer. With `different_data=True`, the plan considers an
-        algorithm that sends only a sixteenth of the entries, and names it "1 entry in
-        16". The code of this one algorithm depends on the argument `optimizer` of
-        `plan`. If you omit that argument, you get code that suits plain SGD, but not
-        Adam.
+        stands for your optimizer. In one row, the code depends on the argument
+        `optimizer` of `plan`. That row is named "1 entry in 16", and appears only with
+        `different_data=True`. If you omit `optimizer`, the row's code suits plain SGD,
+        but not Adam.
       loss: How much higher the final test loss was with this algorithm than with an
         all-reduce, in this library's experiments with small language models. A range,
         such as "+0.5 to +2.8%", gives the smallest and the largest increase among these
@@ -219,7 +218,8 @@ def plan(
         argument with `num_steps`, `optimizer`, or `different_data=True`.
       steps: Number of steps over which to average the bytes and the seconds. By
         default, the plan uses each algorithm's period, the number of steps after which
-        its traffic repeats.
+        its traffic repeats. You must pass `steps` for an algorithm that has no period,
+        such as one whose traffic changes after a warm-up.
       num_steps: Number of steps of your training run. If you omit it, the plan assumes
         that the run is long enough for every algorithm.
       different_data: Whether each worker holds its own kind of data, such as its own

@@ -42,8 +42,9 @@ class Site:
     By default, this exchange of changes runs in the background, while the site keeps
     training. The steps that the site takes during the exchange move its parameters
     further. When the exchange ends, the site adds half of this movement to the new
-    common model, and continues from the sum. It drops the other half, because these
-    steps partly repeat the update that the exchange brings.
+    common model, and continues from the sum. The site adds only half because its
+    movement and the update of the common model go partly in the same direction. Adding
+    both in full would count that progress twice.
 
     Sites may start, leave, and crash at any time, even all at once, because the state
     of the run is kept in the bucket or folder. The first site that finishes uploading

@@ -341,7 +341,9 @@ class TopologySchedule:
 
     @functools.cached_property
     def second_eigenvalue(self) -> float:
-        r"""A factor that is smaller the faster gossip brings the values together.
+        r"""The factor per round by which gossip shrinks the workers' differences.
+
+        A smaller factor means that the workers agree sooner.
 
         Suppose that a period has the doubly stochastic matrices
         :math:`W_1, \dots, W_P`. One period then multiplies the distance between the

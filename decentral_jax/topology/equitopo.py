@@ -93,7 +93,8 @@ def one_peer_equi(
       n: Number of workers.
       rounds: Number of rounds after which the schedule repeats. With more than two
         workers, it must be at least 2. The edges of all rounds must combine into a
-        connected graph; if they do not, the function samples all rounds again.
+        connected graph; if they do not, the function samples all rounds again. After
+        100 failed attempts, it raises a ValueError.
       directed: Whether to return the directed graph. The paper calls the directed graph
         OD-EquiDyn, and the undirected graph OU-EquiDyn.
       eta: :math:`\eta`, in (0, 1]. A worker gives the weight :math:`\eta (n - 1) / n`

@@ -66,7 +66,8 @@ def random_matching(n: int, rounds: int = 16, *, seed: int = 0) -> TopologySched
 
     The schedule repeats after `rounds` rounds. The pairs of all rounds must combine
     into a connected graph; if they do not, the function samples new pairs for all
-    rounds. With more than two workers, `rounds` must be at least 2.
+    rounds. After 100 failed attempts, it raises a ValueError. With more than two
+    workers, `rounds` must be at least 2.
 
     References:
       Boyd et al., "Randomized Gossip Algorithms", IEEE Trans. Inf. Theory, 2006; Lian

@@ -17,7 +17,7 @@ NEGLIGIBLE = 1e-5
 def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topology:
     r"""Optimizes the weights of a topology, so that the workers agree fastest.
 
-    The function returns a new topology, and adds no edges. The new weights maximize the
+    The result is a topology without any additional edges. The new weights maximize the
     spectral gap under the constraints below. Let :math:`\lambda_n` be the smallest
     eigenvalue of the new matrix :math:`W`, and let :math:`m` be `min_eigenvalue`. You
     must install the package cvxpy, with which the function solves the following
@@ -48,8 +48,8 @@ def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topol
     Control Letters 2004.
 
     Args:
-      topology: A static, symmetric topology. The function uses its edges, and replaces
-        their weights.
+      topology: A static, symmetric, connected topology. The function uses its edges,
+        and replaces their weights.
       min_eigenvalue: :math:`m`, a lower bound on the eigenvalues of :math:`W`. The
         bound must be in [-1, 1).
 

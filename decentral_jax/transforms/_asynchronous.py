@@ -55,9 +55,10 @@ class AsynchronousState(NamedTuple):
     # leading axis with one row per stored model. If there are D rows, x_j is in row
     # `j % D`. If no earlier models are needed, this field is `()`.
     recent: optax.Params
-    # shape=(), dtype=int32: normally -1. With artificial delays, a worker may need a
-    # model x_j that the master has not computed yet. The field then holds j until the
-    # worker receives that model.
+    # shape=(), dtype=int32: normally -1. With artificial delays, the trace may
+    # prescribe that this worker evaluates its next gradient at a model x_j that the
+    # master will compute only in a later tick. The field then holds j until the worker
+    # receives that model.
     waits_for: jax.Array
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:

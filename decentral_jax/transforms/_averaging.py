@@ -54,7 +54,10 @@ def average_gradients(
 
     .. math:: g_i \leftarrow \frac1n \sum_j g_j
 
-    All workers get bitwise the same mean. Place this transformation first in a chain.
+    All workers get bitwise the same mean. In a chain, place this transformation before
+    the optimizer, but after any transformation that needs each worker's own gradient,
+    such as `dj.d_grab`.
+
     With one device per worker, each of the `n` workers sends `2 (n - 1) / n` times the
     bytes of the gradient per step. To send gradients in a dtype with fewer bits, such
     as bfloat16, pass `wire_dtype`, as in `dj.average`.
@@ -183,10 +186,9 @@ def average_parameters(
 
     **Bytes.** With the default arguments and one device per worker, each of the `n`
     workers sends `2 (n - 1) / n` times the bytes of the parameters per period. With a
-    `topology`, each exchange is instead one gossip round, as in `dj.mix`. Workers that
-    store :math:`z` compute their messages from it, in at least float32. By default,
-    such workers therefore gossip half-precision parameters as float32. To send fewer
-    bits, pass `wire_dtype`.
+    `topology`, each exchange is instead one gossip round, as in `dj.mix`. If the
+    workers store :math:`z`, this round sends half-precision parameters as float32 by
+    default. To send fewer bits, pass `wire_dtype`.
 
     **Missing workers.** `update` accepts the keyword argument `active`, a boolean that
     says whether this worker takes part. Whether `active` is True or False matters only
@@ -218,7 +220,8 @@ def average_parameters(
     No update can repair parameters that are inf or NaN.
 
     Args:
-      period: :math:`H`, the number of steps between two exchanges.
+      period: :math:`H`, the number of steps between two exchanges. With `fragments`,
+        each part of the model is exchanged once every :math:`H` steps.
       outer: Optax optimizer that updates :math:`z`. Its schedules count periods, not
         steps. Keyword arguments of `update` are not passed on to this optimizer,
         because their values may differ between workers.
@@ -232,11 +235,10 @@ def average_parameters(
         workers adopt the results in steps 4, 8, and 12 of each period. In general, part
         :math:`p` has its turn in step :math:`\lfloor p H / P \rfloor`. Rows and steps
         count from 1.
-      delay: Number of local steps that the workers take during an exchange. It must be
-        below `period // fragments`. The workers send their parameters, take `delay`
-        local steps, and then adopt the result of the exchange. Adopting the result
-        discards the progress of those steps, unless `blend` keeps a part of it. The
-        whole communication runs within the first of the `delay` steps, and can overlap
+      delay: Number of local steps between sending the parameters and adopting the
+        result of the exchange. It must be below `period // fragments`. Adopting the
+        result discards the progress of those steps, unless `blend` keeps a part of it.
+        The transfer starts and ends in the first of those steps, so it can overlap only
         with that step's computation. The section "Overlap with the gradient" of
         :doc:`Topologies </topologies>` says which hardware and settings allow this
         overlap.

@@ -163,8 +163,8 @@ def error_feedback(
     from its default, you must pass `params` to `update`.
 
     Besides the compressor's state, each worker keeps one copy of the parameters, in at
-    least float32. In any of these cases, it keeps two copies, one for :math:`x` and one
-    for :math:`e_i`:
+    least float32. It keeps two copies instead, one for :math:`x` and one for
+    :math:`e_i`, if any of the following holds:
 
     - `period` is above 1.
     - `detach` is 0, and `evaluate` is "averaged".

@@ -40,9 +40,9 @@ def exact_phases(
     Training proceeds in phases of several iterations, where an iteration is one call of
     `update`. In phase :math:`k`, the parameters :math:`x_k` stay fixed until the last
     iteration. Let :math:`m` be the number of gossip rounds that this method needs for
-    an exact mean on `topology`. The argument `rounds` sets :math:`R`, the number of
-    gradients that each worker collects per phase. By default, :math:`R = m`. A phase
-    has two parts:
+    an exact mean on `topology`. Let :math:`R` be the number of gradients that each
+    worker collects per phase. Despite its name, the argument `rounds` sets :math:`R`,
+    not :math:`m`. By default, :math:`R = m`. A phase has two parts:
 
     1. For :math:`R` iterations, each worker sends nothing, and computes the mean
        :math:`\bar g_k` of its own gradients.

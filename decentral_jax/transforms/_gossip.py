@@ -194,8 +194,9 @@ def exact_diffusion(
 
     To average over all workers with an all-reduce, pass None as `topology`, or a
     complete graph with equal weights. Each worker then keeps two copies of the
-    parameters. If you combine the all-reduce with `wire_dtype`, all workers must start
-    from the same parameters.
+    parameters. By default, the all-reduce sends half-precision parameters as float32,
+    so it can exceed the bytes given above. If you combine the all-reduce with
+    `wire_dtype`, all workers must start from the same parameters.
 
     References:
       See `dj.d2` and `dj.scaffold`; Yuan et al., "Exact Diffusion for Distributed

@@ -180,12 +180,14 @@ def d_grab(
     into :math:`n` slices, too, and sends each slice to the worker that holds the
     matching slice of :math:`r`. An all-reduce then sums the inner products
     :math:`\langle d_i, d_j \rangle` and :math:`\langle r, d_i \rangle` over the slices.
-    Each decision depends only on the sign of an inner product with the running sum, so
-    these products suffice to balance all pairs. All workers reach the same decisions,
-    and each worker updates its slice of :math:`r`.
+    Adding :math:`d_i` gives the smaller norm if its inner product with the current
+    running sum is negative. That sum is :math:`r` plus or minus each earlier
+    :math:`d_j`, so the summed products determine every decision. All workers reach the
+    same decisions, and each worker updates its slice of :math:`r`.
 
-    Suppose that the parameters take :math:`b` bytes in float32, and that each worker
-    has :math:`P` pairs per step. Each worker then sends about
+    Suppose that the gradients are in float32, and that one gradient takes :math:`b`
+    bytes. Suppose also that each worker has its own device, and :math:`P` pairs per
+    step. Each worker then sends about
     :math:`(P + 2) b (n - 1) / n` bytes per step for the slices and the mean gradient.
     The inner products take another :math:`8 P (P n + 1) (n - 1)` bytes. A worker's
     slice of :math:`r` takes about :math:`b / n` bytes of memory.

@@ -1,4 +1,4 @@
-"""A moving average of the model, as a simple picture of error feedback."""
+"""A moving average of the model, which mimics error feedback."""
 
 from typing import NamedTuple
 
@@ -65,8 +65,8 @@ def iterate_averaging(
     and sets the parameters to :math:`y`. `dj.eval_params` returns :math:`x`, averaged
     over the workers.
 
-    The same equations describe `dj.error_feedback`, averaged over the random choices of
-    its compressor. Suppose that a single worker applies
+    In one special case, the same equations describe what `dj.error_feedback` does on
+    average. Suppose that a single worker applies
     `dj.error_feedback(compressor, detach=detach)` to a given sequence of updates.
     Suppose also that the compressor sends a random fraction :math:`\delta` of the
     entries, as `dj.compression.random_k` does. The expected value of that worker's

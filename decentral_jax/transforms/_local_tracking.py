@@ -54,11 +54,11 @@ def local_tracking(
     `topology` is a schedule, each exchange uses the next matrix. `wire_dtype` works as
     in `dj.mix`.
 
-    Place this transformation last in a chain. Each worker sends at most
-    `2 * topology.max_degree` times the bytes of the parameters per period. It keeps two
-    copies of the parameters, in at least float32. `dj.exact_diffusion` exchanges only
-    the models, and thus sends half as much per exchange as this transformation.
-    However, it accepts fewer topologies.
+    Place this transformation last in a chain. With float32 parameters, each worker
+    sends at most `2 * topology.max_degree` times the bytes of the parameters per
+    period. Each worker keeps two copies of the parameters, in at least float32.
+    `dj.exact_diffusion` exchanges only the models, and thus sends half as much per
+    exchange as this transformation. However, it accepts fewer topologies.
 
     Raises:
       ValueError: If `topology` is not connected, or if `topology.is_stable` is False.

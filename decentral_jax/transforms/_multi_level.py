@@ -83,16 +83,16 @@ def multi_level(
     share of the data.
 
     `shares` gives each worker's share of all data, with one row per hub. The shares
-    must sum to 1, and None means equal shares. If hubs have different sizes, the rows
-    may differ in length. The length of the longest row must equal the size of
-    `worker_axis`. In a hub with a shorter row, the remaining workers along that axis
-    get the share 0. The model of a worker with share 0 does not count in the averages.
+    must sum to 1, and None means equal shares. The model of a worker with share 0 does
+    not count in the averages. Every hub runs the same number of workers, the size of
+    `worker_axis`. The longest row must have that many entries. To simulate a smaller
+    hub, pass a shorter row, which is then padded with zeros.
 
     Place this transformation last in a chain. Suppose that the parameters take `b`
-    bytes, and that `worker_axis` has `n` workers. Every `tau` ticks, each worker sends
-    about `2 b (n - 1) / n` bytes inside its hub. Every `q * tau` ticks, the hub's
-    average is cut into `n` parts, one per worker. Each worker sends its part to the
-    neighboring hubs. For this exchange, a worker sends at most about
+    bytes, and that each hub has `n` workers, each on its own device. Every `tau` ticks,
+    each worker sends about `2 b (n - 1) / n` bytes inside its hub. Every `q * tau`
+    ticks, the hub's average is cut into `n` parts, one per worker. Each worker sends
+    its part to the neighboring hubs. For this exchange, a worker sends at most about
     `hub_topology.max_degree * b / n` bytes.
 
     Raises:

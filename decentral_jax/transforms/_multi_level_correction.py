@@ -22,7 +22,8 @@ class MultiLevelCorrectionState(NamedTuple):
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
     # Sum z_i + y_d of this worker's correction and its hub's correction. The mean of
-    # this field over all workers is 0. Shaped like the parameters, in at least float32.
+    # this field over all workers is 0, up to rounding. Shaped like the parameters, in
+    # at least float32.
     correction: optax.Params
 
     joint = True  # the sum over workers means something

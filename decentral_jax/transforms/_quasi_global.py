@@ -65,8 +65,9 @@ def quasi_global_momentum(
     mixing matrix :math:`W`, and must be doubly stochastic. It may cycle through several
     matrices. `wire_dtype` works as in `dj.mix`.
 
-    Each worker sends at most `topology.max_degree` times the bytes of the parameters
-    per step. It keeps one copy of the parameters, in at least float32.
+    With float32 parameters, each worker sends at most `topology.max_degree` times the
+    bytes of the parameters per step. Each worker keeps one copy of the parameters, in
+    at least float32.
 
     Raises:
       ValueError: If `learning_rate`, `momentum`, or `factor` is out of range.

@@ -65,10 +65,10 @@ def sharded(
     before the wrapper.
 
     Do not put `optax.flatten(optax.clip_by_global_norm(1.0))` inside the wrapper,
-    either. `optax.flatten` concatenates the arrays, which hides the global norm from
-    the wrapper's checks, so you get no error. If `specs` leaves an array unsplit, each
-    device has its own copy of that array. The devices would clip by different norms,
-    and these copies would move apart.
+    either. The wrapper normally raises an error for clipping by the global norm, but
+    cannot detect it inside `optax.flatten`. The devices would then silently clip by
+    different norms. This also harms any array that `specs` leaves unsplit: each device
+    holds a copy of that array, and the copies would move apart.
 
     Raises:
       ValueError: If the workers were created without `inner` axes, or if `specs` does

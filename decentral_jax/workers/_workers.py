@@ -72,8 +72,9 @@ class Workers:
         two leading worker axes. If there are fewer devices than workers, the outermost
         axis is split over the devices first. In the example, four devices would each
         run one group. In general, the outermost axis is cut into
-        `gcd(its size, number of devices)` parts. If each part has several devices, the
-        next axis is split over them. You can also pass a `jax.sharding.Mesh`.
+        `gcd(its size, number of devices)` parts. The devices are divided equally among
+        these parts. If a part gets several devices, its workers are spread over them
+        along the next axis. You can also pass a `jax.sharding.Mesh`.
         `axis_name` then says which axes of the mesh are worker axes. Along the other
         axes of the mesh, each worker has several devices; see `inner`.
       devices: The devices to choose from. The default is `jax.devices()`.
@@ -398,9 +399,10 @@ class Workers:
         A step counter may decide whether a collective runs, but only if it advances
         equally on all workers. For example, `fn` must not skip the increment when the
         worker's own gradient is NaN, because the workers' counters could then differ.
-        The check treats every integer or Boolean array with one entry per worker as a
-        step counter, and assumes that its entries are equal. If such an array decides
-        whether a collective runs, it is up to you to pass equal entries.
+        If an integer or Boolean array in the arguments has one entry per worker, the
+        check treats it as a step counter, and assumes that its entries are equal. If
+        such an array decides whether a collective runs, it is up to you to pass equal
+        entries.
 
         If you pass Flax nnx objects as arguments, `fn` receives copies of them.
         `in_place` decides which changes to these copies are written back to your
@@ -423,15 +425,17 @@ class Workers:
         - If `fn` updates no optimizer, your objects stay unchanged, except for nnx
           metrics. These are written back unless `fn` returns them.
 
-        Returning `nnx.state(optimizer)` counts as returning the optimizer. `spmd`
-        assumes that `fn` returns the model if the results hold at least as many
-        `nnx.Param` variables as `fn` has changed. Gradients are `nnx.Param` variables
-        too, so they can be mistaken for the model. If `fn` returns the gradients and
-        the optimizer, pass `in_place=True`.
+        Returning `nnx.state(optimizer)` counts as returning the optimizer. To tell
+        whether `fn` returns the model, `spmd` counts `nnx.Param` variables. If `fn`
+        returns at least as many as it has changed, `spmd` takes them to be the model.
+        Gradients are `nnx.Param` variables too, so they can be mistaken for the model.
+        If `fn` returns the gradients and the optimizer, pass `in_place=True`.
 
         With `in_place=None`, changes to the arguments in `shared_argnames` are never
-        written back. If a change is lost because it is neither written back nor
-        returned, a warning names the argument.
+        written back.
+
+        A change to any argument is lost if it is neither written back nor returned.
+        With `in_place=None`, a warning then names the argument.
 
         Calls of the compiled function are fastest if you pass each nnx object as a
         separate argument, not inside a tuple.
@@ -445,9 +449,10 @@ class Workers:
 
         If each worker has several devices, XLA could return the training state with a
         different sharding, and the next step would be compiled again. Unless the mesh
-        has Explicit axes, `spmd` prevents this as follows. It looks for an argument, or
-        part of an argument, with the same structure, shapes, and dtypes as the return
-        value of `fn`. The return value gets the sharding of the first match. If a
+        has Explicit axes, `spmd` prevents this as follows. It looks for an argument
+        with the same structure, shapes, and dtypes as the return value of `fn`. It also
+        looks inside tuples, lists, and dictionaries, but skips the arguments in
+        `shared_argnames`. The return value gets the sharding of the first match. If a
         returned tuple or list has no match, `spmd` repeats the search for each of its
         entries. If a returned dictionary has no match, XLA chooses the shardings of its
         entries.
@@ -510,8 +515,8 @@ class Workers:
             change an argument in `shared_argnames`.
           TimeoutError: Before the returned function compiles a program, it waits for
             the other processes. It raises this error if one of them does not arrive
-            within the timeout of `dj.initialize`. If a process is that late in a step
-            that is already compiled, the job ends without an exception that you could
+            within the timeout of `dj.initialize`. Once the program is compiled, a
+            process that misses this timeout ends the job, and there is no exception to
             catch.
 
         Example:
