@@ -358,12 +358,19 @@ class TopologySchedule:
         If one of the matrices is not doubly stochastic, gossip might not converge to
         the mean. For such a schedule, take the absolute values of the eigenvalues of
         :math:`W_P \cdots W_1`. The second largest of them replaces the norm in the
-        formula.
+        formula. In either case, the factor is capped at 1.
         """
         matrices = [topology.matrix for topology in self.topologies]
-        if not self.is_column_stochastic:
-            matrices = [matrix.T for matrix in reversed(matrices)]
-        return contraction(matrices, by_norm=self.is_doubly_stochastic)
+        if self.is_column_stochastic:
+            factor = contraction(matrices, by_norm=self.is_doubly_stochastic)
+        elif self.is_row_stochastic:
+            transposed = [matrix.T for matrix in reversed(matrices)]
+            factor = contraction(transposed, by_norm=False)
+        else:
+            product = functools.reduce(np.matmul, reversed(matrices))
+            moduli = np.sort(np.abs(np.linalg.eigvals(product)))
+            factor = float(moduli[-2] ** (1 / self.period))
+        return min(factor, 1.0)
 
     @property
     def spectral_gap(self) -> float:

@@ -113,6 +113,23 @@ def test_schedule():
     np.testing.assert_array_equal(lazy[1].matrix, rounds[1].lazy(0.5).matrix)
 
 
+@pytest.mark.parametrize("kinds", ["rows rows", "columns columns", "rows columns"])
+def test_second_eigenvalue_of_rounds_that_are_not_doubly_stochastic(kinds):
+    rng = np.random.default_rng(0)
+    matrices = []
+    for kind in kinds.split():
+        weights = rng.dirichlet(np.ones(4), size=4)
+        matrices.append(weights if kind == "rows" else weights.T)
+    schedule = T.schedule([Topology(matrix) for matrix in matrices])
+    moduli = np.sort(np.abs(np.linalg.eigvals(product(matrices, 4))))
+    assert schedule.second_eigenvalue == pytest.approx(moduli[-2] ** 0.5)
+
+
+def test_a_schedule_that_diverges_has_no_gap():
+    diverging = Topology(np.array([[-0.5, 1.5], [1.5, -0.5]]))
+    assert T.schedule([diverging]).spectral_gap == diverging.spectral_gap == 0
+
+
 def test_a_schedule_may_have_disconnected_rounds():
     halves = [np.kron(np.eye(2), np.full((2, 2), 0.5)), np.eye(4)[[2, 1, 0, 3]]]
     schedule = T.schedule([Topology(half) for half in halves])
