@@ -299,10 +299,11 @@ def _averages_exactly(topology: Topology) -> bool:
     check_topology(topology, symmetric=True, static=True)
     lowest = float(np.real(topology.eigenvalues).min())
     if lowest <= -1 / 3 + 1e-9:
+        kappa = 1 / (1 - lowest)  # raises the smallest eigenvalue to 0
         raise ValueError(
             "topology must have a smallest eigenvalue above -1/3 (D2 diverges "
             f"otherwise), got {lowest:.4f} for {topology!r}: give each worker more "
-            "weight for its own model, such as topology.lazy(0.75)."
+            f"weight for its own model, such as topology.lazy({kappa:.2g})."
         )
     return topology.averages_exactly
 

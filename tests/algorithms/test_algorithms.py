@@ -293,3 +293,13 @@ def test_a_state_that_was_replicated_twice_is_refused(optimizer, standard_promot
 
     with pytest.raises(ValueError, match=r"workers\.spmd\(tx\.init\)"):
         workers.spmd(step)(params, state)
+
+
+@pytest.mark.parametrize("lowest", [-1 / 3, -0.9, -1.0])
+def test_d2_names_weights_that_it_accepts(lowest):
+    own = (1 + lowest) / 2
+    topology = dj.topology.Topology(np.array([[own, 1 - own], [1 - own, own]]))
+    with pytest.raises(ValueError, match="lazy") as error:
+        dj.d2(0.1, topology)
+    kappa = str(error.value).rpartition("lazy(")[2].removesuffix(").")
+    dj.d2(0.1, topology.lazy(float(kappa)))
