@@ -170,7 +170,12 @@ def mix_differences(
         # take the difference afterwards.
         if many or exact:
             mixed = mix_all(seen, topology, axis, step, active, wire)
-            return jax.tree.map(jnp.subtract, mixed, seen)
+            change = jax.tree.map(jnp.subtract, mixed, seen)
+            if active is None:
+                return change
+            # A missing worker may hold infinite values, whose difference is NaN.
+            is_active = _check_active(topology, active)
+            return jax.tree.map(lambda x: jnp.where(is_active, x, 0), change)
         return _sum_of_differences(tree, sent, topology, axis, step, active)
 
     return structure.unflatten(unstack(_by_round(one_round, topology, axis, step)))

@@ -273,7 +273,9 @@ def average_parameters(
     # Plain averaging needs no common model. Displacements do, because parameters must
     # not be rounded, and so does whoever adopts the result later or in part.
     displaced = topology is None and wire_dtype is not None
-    blends = not isinstance(blend, float) or blend > 0  # a traced array is unknown
+    # An array may be traced, so it may be 0 or not.
+    blends = not isinstance(blend, float) or blend > 0
+    may_adopt_whole = not isinstance(blend, float) or blend == 0
     plain = outer is None and not (delay or blends or exchange or displaced)
     if outer is None:
         outer = optax.identity() if plain else Elementwise(*optax.sgd(1.0))
@@ -316,7 +318,7 @@ def average_parameters(
         # Only the first step of a period asks whether it is the first of the run. Other
         # local steps do not touch the common model, and the branches still repeat.
         actions = [] if plain else [(1, begin)]
-        if active is not None and not plain and not blends:
+        if active is not None and not plain and may_adopt_whole:
             actions += of_parts(rule.catch_up, 1)
         if delay:
             # What `count - 1` steps have led to is sent alongside this step.
@@ -459,7 +461,11 @@ class _Rule(NamedTuple):
         """
 
         def update(u, p, z):
-            return (wide(u) + (wide(z) - wide(p))).astype(p.dtype)
+            lost = wide(z) - wide(p)
+            if self.blend is not None:
+                # A worker that blends is meant to differ from the common model.
+                lost = jnp.where(self.blend == 0, lost, 0)
+            return (wide(u) + lost).astype(p.dtype)
 
         common = cast_like(start, params)
         return jax.tree.map(update, updates, params, common), start, state

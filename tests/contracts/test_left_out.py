@@ -83,3 +83,19 @@ def test_plain_averaging_needs_one_more_exchange(dtype):
     # It averages whole models, which are rounded.
     tolerance = float(jnp.finfo(dtype).eps) * 2
     assert_returns_without_harm(registered("local_sgd", dtype), dtype, 8, tolerance)
+
+
+@pytest.mark.parametrize("dtype", SPIKES)
+def test_a_blend_of_0_may_be_an_array(dtype):
+    """`optax.inject_hyperparams` turns even the default into one."""
+    averaging = dj.average_parameters(period=4, blend=jnp.zeros(()))
+    tx = optax.chain(optax.sgd(0.1), averaging)
+    assert_returns_without_harm(runner(tx, dtype=dtype), dtype, 4)
+
+
+def test_any_other_blend_is_the_same_as_an_array_and_as_a_number():
+    def path(blend):
+        tx = optax.chain(optax.sgd(0.1), dj.average_parameters(period=4, blend=blend))
+        return runner(tx)(noise(), active=absent(4)).path
+
+    np.testing.assert_allclose(path(jnp.float32(0.5)), path(0.5), atol=1e-6)

@@ -39,6 +39,18 @@ def trees(rng, rounds=1):
     }
 
 
+@pytest.mark.parametrize("wire_dtype", [None, "bfloat16"])
+@pytest.mark.parametrize("n", [4, 32])
+@pytest.mark.parametrize("graph", [dj.topology.ring, dj.topology.complete])
+def test_a_missing_worker_keeps_even_an_infinite_value(graph, n, wire_dtype):
+    x = jnp.ones(n).at[3].set(jnp.inf)
+
+    def worker(x):
+        return dj.mix(x, graph(n), active=jnp.isfinite(x), wire_dtype=wire_dtype)
+
+    np.testing.assert_allclose(jax.vmap(worker, axis_name="workers")(x), x, rtol=1e-6)
+
+
 def test_accelerated_mix_without_the_missing():
     """A missing worker keeps its values, and the others keep their mean."""
     x, active = jnp.arange(8.0) ** 2, jnp.arange(8) != 3
