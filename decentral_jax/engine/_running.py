@@ -91,9 +91,10 @@ def run(
 
     With `synchronous=True`, the new model state is instead the mean of the states that
     the workers return. In both modes, the running averages of BatchNorm adapt more
-    slowly than with one worker. To adapt equally far, they need about n times as many
-    batches with `synchronous=True`, and up to about 2n times as many without it. If a
-    run is short and has many workers, use a smaller momentum for BatchNorm.
+    slowly than with one worker. With `synchronous=True`, they need about n times as
+    many batches, counted over all workers. In asynchronous training, they need up to
+    about 2n times as many. If a run is short and has many workers, use a smaller
+    momentum for BatchNorm.
 
     Only floating-point values of the model state are averaged. The master copies the
     other values, such as counters and PRNG keys, from the worker that sent the
@@ -108,9 +109,9 @@ def run(
         half-precision arrays as float32, and converts them back before it sends them to
         the workers.
       batches: A function that takes a worker's index, and returns an iterator over that
-        worker's batches. Each batch is a pytree of arrays. When a worker's iterator
-        ends, the other workers continue without that worker. A batch with a new shape
-        causes a new compilation of `gradient`.
+        worker's batches. Each batch is a pytree of arrays. Every worker needs at least
+        one batch. When a worker's iterator ends, the other workers continue without
+        that worker. A batch with a new shape causes a new compilation of `gradient`.
       optimizer: The master's optax optimizer. It must not use a line search. It must
         not exchange data between workers either, which rules out algorithms such as
         `dj.send_less`. The optimizer's `update` can read the keyword argument
@@ -165,9 +166,9 @@ def run(
         with `synchronous=True`, provided that every update includes a gradient from
         every worker. To extend a finished run, pass a larger `num_gradients`.
       checkpoint_every: Number of applied gradients between two checkpoints. A
-        synchronous update applies several gradients, so it can skip over a multiple of
-        this number. The checkpoint is then saved right after that update. A last
-        checkpoint is saved at the end of the run.
+        synchronous update applies several gradients at once, so a checkpoint can fall
+        due in the middle of an update. The checkpoint is then saved right after that
+        update. A last checkpoint is saved at the end of the run.
 
     Raises:
       ValueError: If an argument does not fit this run. For example, JAX may fail to

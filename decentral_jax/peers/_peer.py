@@ -278,10 +278,11 @@ class Peer:
         It is None if you did not pass `outer`. Otherwise, it is a pair
         `(z, opt_state)`. `z` is the model from which the local steps begin, with
         half-precision arrays stored as float32. `opt_state` is the state of the outer
-        optimizer. After an exchange, save this pair together with `Peer.step`. To
-        resume, assign `outer_state` and `step` before the first local step. Then train
-        from a copy of `z` that has the original dtypes of your parameters. Do not
-        donate the arrays of this pair to a jitted function.
+        optimizer. After an exchange, save this pair together with `Peer.step`. A
+        restarted peer needs the saved values only if its `step` is 0, which means that
+        it has found no model to copy. To resume, assign `outer_state` and `step` before
+        the first local step. Then train from a copy of `z` that has the original dtypes
+        of your parameters. Do not donate the arrays of this pair to a jitted function.
         """
         return self._outer and self._outer.state
 
@@ -413,7 +414,8 @@ class Peer:
         Neighbors may still need the last model that this peer has offered. This method
         first waits up to `timeout` seconds for them to receive that model. With
         `timeout=None`, it waits as long as the transfers make progress. It still gives
-        up on a silent neighbor, after the time that you set with `Peer(timeout=...)`.
+        up on a silent neighbor, after the time that you set with `Peer(timeout=...)`. A
+        transfer that has stopped midway gets 10 more seconds.
         """
         with self._transport.protocol() as protocol:
             protocol.ignored = frozenset(self.ignored)
@@ -612,13 +614,13 @@ class Pending:
 
         The argument `staleness` of `Peer` decides which models this method waits for.
         The method waits at most `timeout` seconds. With `timeout=None`, it waits as
-        long as the transfers make progress. It still gives up on a silent neighbor,
-        after the time that you set with `Peer(timeout=...)`.
+        long as the transfers make progress. It still gives up on a silent neighbor; see
+        the argument `timeout` of `Peer`.
 
         If you passed `outer` to `Peer`, the result is the model after the outer step.
         With or without `outer`, the result can instead be a copy of a neighbor's model.
-        This happens if the neighbors have continued without this peer, so that it must
-        catch up. Calling this method again returns the same result.
+        This can happen if the neighbors have continued without this peer, so that it
+        must catch up. Calling this method again returns the same result.
         """
         if self._finish is not None:
             self._result = self._finish(timeout)

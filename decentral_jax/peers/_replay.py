@@ -94,7 +94,7 @@ def replay(
     the trace, the models no longer change.
 
     A replay is meant for studying a run, not for efficient training. Each worker keeps
-    its past models for as many steps as the largest staleness in the trace. It also
+    copies of its recent models, because other workers may still need them. It also
     sends at least one whole model to every other worker in each round.
 
     Args:

@@ -62,16 +62,18 @@ class Trace:
         needed.
       joins: Whether the peer copied a neighbor's model instead of taking a step, for
         example because it started late. The shape is `[K, n]`.
-      catches_up: Whether a running peer had fallen behind, and so replaced its model
-        with a neighbor's. Without an outer optimizer, such a peer still applies its own
-        update, so `joins` is False. The shape is `[K, n]`.
+      catches_up: Whether a running peer replaced its model with a neighbor's, because
+        it had fallen behind or been disconnected. Without an outer optimizer, the peer
+        adds its own update to the copied model. That counts as taking a step, so
+        `joins` is False. The shape is `[K, n]`.
       seconds: Time at which the peer finished the step, `[K, n]`. In a real run, it is
         the peer's `time.time()`. It is NaN in rounds in which the peer finishes no
         step.
       numbers: The serial number of each peer's current model, `[K, n]`. It normally
-        equals the step, but it never decreases. A peer can go back to an earlier step
-        when it copies a neighbor's model. The serial number then still increases by 1.
-        None means that the numbers equal `steps`.
+        equals the step. However, a peer that copies a neighbor's model also takes that
+        neighbor's step, which may be lower than its own. The serial number then
+        increases by 1, although the step decreases. None means that the numbers equal
+        `steps`.
       peers: For a real run with `Peer(join=...)`, the `Peer.index` of each peer, and
         otherwise None. In such a run, a peer that restarts gets a new index, and so
         counts as a new peer.

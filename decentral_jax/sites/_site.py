@@ -95,8 +95,9 @@ class Site:
       step: Number of steps that this job has already taken, for example if it has
         restored a checkpoint of its own. `Site.step` starts at this number or at the
         step that the run has reached, whichever is larger. This argument does not
-        affect the model. If the run already exists, `Site.params` is the run's common
-        model, even if you pass a restored model as `params`.
+        affect which model the site starts from. If the run already exists,
+        `Site.params` is the run's common model, even if you pass a restored model as
+        `params`.
 
     Attributes:
       name: The site's name, including the random digits.
@@ -242,12 +243,13 @@ class Site:
         `overlap=True`, the exchange runs in the background. The method waits for it to
         end only if it is still running after another `period` steps.
 
-        This site's change, the result of its steps in a round, can be left out of the
-        average. A warning is logged if the other sites stopped waiting for the change
-        after `grace` seconds. A warning is also logged if the change is damaged,
-        contains NaN or infinity, or is far larger than the other sites' changes. If the
-        change was too large, or contained NaN or infinity, the site also discards the
-        steps that it has taken during the exchange.
+        This site's *change* is the result of its steps in a round. The sites leave a
+        change out of the average if it arrives too late. A warning is logged if they
+        had waited `grace` seconds for it. They also leave out a change, with a warning,
+        if they find that it is damaged, contains NaN or infinity, or is far larger than
+        the other changes. They compare sizes only in rounds with at least three
+        changes. If this site's change was too large, or contained NaN or infinity, the
+        site also discards the steps that it has taken during the exchange.
 
         Args:
           params: This site's parameters after the step.

@@ -237,9 +237,10 @@ def _table(
         f"{test_images:,} test images. Figures with ± are the mean and standard "
         f"deviation over {counted(options.seeds, 'seed')}. The seeds are numbered "
         "from 0.",
-        "The variant `plain` is `dj.local_sgd` with biases that start at zero. The "
-        "variant `published` has all four settings of Flower's `niid_bench`. Flower "
-        "runs 50 rounds, and reports an accuracy of 19.33 ± 11.82% for the best round.",
+        "The variant `plain` imitates `dj.local_sgd`, with biases that start at zero. "
+        "The variant `published` has all four settings of Flower's `niid_bench`. "
+        "Flower runs 50 rounds, and reports an accuracy of 19.33 ± 11.82% for the best "
+        "round.",
     ]
     if options.batch_images < BATCH_SIZE:
         notes.append(

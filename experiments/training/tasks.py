@@ -179,9 +179,9 @@ def _qnli(
             f"The data are GLUE's QNLI ({split.description}). The test set has "
             f"{len(x_test):,} test pairs, each a question and a sentence. The frozen "
             f"encoder {options.encoder} reads each question together with its "
-            f"sentence, up to {encoder.max_tokens} tokens in all. It sums them up in "
-            "one vector, its pooled output, which is the input of the logistic "
-            "regression."
+            f"sentence, up to {encoder.max_tokens} tokens in all. The encoder turns "
+            "the pair into one vector, its pooled output. This vector is the input of "
+            "the logistic regression."
         ),
     )
 

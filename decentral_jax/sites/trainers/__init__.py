@@ -1,4 +1,4 @@
-"""Functions that turn a job of Tunix, Keras, MaxText, or Levanter into a site.
+"""The following functions turn a job of Tunix, Keras, MaxText, or Levanter into a site.
 
 These frameworks are *trainers*: they run the training loop for you. Once a job is a
 site, its training steps update the site's own parameters, but evaluations, checkpoints,

@@ -25,7 +25,8 @@ def tunix(store: Any, *, hooks: Any = None, **options: Any) -> Any:
       store: The bucket or folder of the run, as in `dj.sites.Site`.
       hooks: Your own `TrainingHooks`, if you have any. A trainer accepts only one
         object with hooks, so the returned hooks also call yours.
-      **options: Further arguments of `dj.sites.Site`.
+      **options: Further arguments of `dj.sites.Site`. Instead of passing `num_steps`,
+        you must set `max_steps` in the trainer's configuration.
     """
     check_options(store, options)
     return _Hooks(store, hooks, options)
