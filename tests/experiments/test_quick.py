@@ -1,11 +1,14 @@
 """The first command of a new user: what it computes, says, and refuses."""
 
+import contextlib
+import types
+
 import numpy as np
 import pytest
 
-from experiments import commands, report
+from experiments import commands, progress, report
 from experiments.runs import quick
-from experiments.training import loop, results
+from experiments.training import loop, results, resuming
 from tests.support.experiment_files import read_charts
 
 LOCAL = "1-bit DiLoCo (every 8 steps)"
@@ -53,6 +56,31 @@ def test_says_what_the_gain_is_and_resumes(run, monkeypatch, capsys):
 
     monkeypatch.setattr(results, "train", train)
     assert run(*arguments, "--resume") == out
+
+
+@pytest.mark.slow
+def test_methods_train_at_once_as_they_do_alone(tmp_path, monkeypatch):
+    small(monkeypatch)
+    setting = quick.Quick(workers=2, seeds=1).setting()
+    shown = []
+
+    @contextlib.contextmanager
+    def bar(text, total):
+        yield progress.Bar(text, lambda text, done: shown.append(done / total))
+
+    def train(at_once):
+        memory = resuming.Memory(tmp_path, resume=False)
+        display = types.SimpleNamespace(bar=bar)
+        entries = quick.entries(2)
+        return results.run_all(entries, setting, display, "", memory, at_once=at_once)
+
+    together = train(at_once=2)
+    assert (shown[0], max(shown), shown[-1]) == (0, 1, 1)
+    assert len(set(shown)) > 4
+    alone = train(at_once=1)
+    assert [result.name for result in together] == [quick.BASELINE, LOCAL]
+    for found, expected in zip(together, alone, strict=True):
+        np.testing.assert_array_equal(found.curves.test_loss, expected.curves.test_loss)
 
 
 def result(name, accuracies, seconds_per_step):
