@@ -121,8 +121,9 @@ def def_sgd(
         just a learning rate or a schedule.
       compressor: :math:`C`, a compressor from `dj.compression`, which shortens what a
         worker sends.
-      detach: :math:`\lambda`, in [0, 1]. A worker computes its gradient as if this
-        fraction of its residual had already been applied to the shared model.
+      detach: :math:`\lambda`, in [0, 1]. After each exchange, a worker continues from
+        the shared model plus this fraction of its residual. Between two exchanges, it
+        applies its own updates in full.
       period: Number of steps between two exchanges.
       feedback: A number in (0, 1]. After each exchange, a worker multiplies its
         residual (what compression has left out) by this number. With 1, nothing is
@@ -176,8 +177,9 @@ def def_a_sgd(
         just a learning rate or a schedule.
       compressor: :math:`C`, a compressor from `dj.compression`, which shortens what a
         worker sends.
-      detach: :math:`\lambda`, in [0, 1]. A worker computes its gradient as if this
-        fraction of its residual had already been applied to the shared model.
+      detach: :math:`\lambda`, in [0, 1]. After each exchange, a worker continues from
+        the shared model plus this fraction of its residual. Between two exchanges, it
+        applies its own updates in full.
       period: Number of steps between two exchanges.
       feedback: A number in (0, 1]. After each exchange, a worker multiplies its
         residual (what compression has left out) by this number. With 1, nothing is

@@ -132,10 +132,11 @@ def low_rank(rank: int) -> LowRank:
     r"""Constructs a PowerSGD compressor, which sends a matrix as two thin factors.
 
     Let :math:`M_i` be the matrix of worker :math:`i`. The workers approximate the mean
-    of these matrices by a product :math:`\hat P Q'^T`. The factors :math:`\hat P` and
-    :math:`Q'` have `rank` columns each. The workers start from a thin matrix :math:`Q`,
-    which is random in the first training step. They then compute each factor with one
-    all-reduce, by a method known as power iteration:
+    of these matrices by the product of two thin matrices, :math:`\hat P (Q')^T`. Both
+    factors, :math:`\hat P` and :math:`Q'`, have `rank` columns. The workers start from
+    a guess :math:`Q` for the second factor, which is random in the first training step.
+    They then compute each factor with one all-reduce, by a method known as power
+    iteration:
 
     .. math::
        \hat P = \mathrm{orth}\Bigl(\frac1n \sum_i M_i Q\Bigr), \qquad

@@ -88,7 +88,7 @@ def random_matching(n: int, rounds: int = 16, *, seed: int = 0) -> TopologySched
 
 
 def base_graph(n: int, k: int) -> TopologySchedule:
-    """Returns a sequence of graphs that computes the exact mean, for any `n`.
+    """Returns graphs on which gossip gives all `n` workers the exact mean, for any `n`.
 
     Each worker has at most `k` neighbors per round. After one period, every worker has
     the exact mean. The period grows only logarithmically with `n`. The paper below

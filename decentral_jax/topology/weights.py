@@ -17,7 +17,7 @@ NEGLIGIBLE = 1e-5
 def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topology:
     r"""Optimizes the weights of a topology, so that the workers agree fastest.
 
-    The result is a topology without any additional edges. The new weights maximize the
+    The result uses only edges that `topology` already has. Its weights maximize the
     spectral gap under the constraints below. Let :math:`\lambda_n` be the smallest
     eigenvalue of the new matrix :math:`W`, and let :math:`m` be `min_eigenvalue`. You
     must install the package cvxpy, with which the function solves the following
