@@ -82,7 +82,7 @@ def parse(arguments: Sequence[str] | None = None) -> Any:
         {name: options for name, (options, _) in COMMANDS.items()},
         prog=PROGRAM,
         description="Experiments with decentralized training algorithms. To begin, run "
-        f"`{PROGRAM} quick`, which takes about a minute. To print the versions of "
+        f"`{PROGRAM} quick`, which takes half a minute. To print the versions of "
         "all packages, pass --version.",
         args=[name or "--help", *rest],
         config=config,
