@@ -52,7 +52,7 @@ def test_plots_draw():
 
 
 def test_topologies_create_no_device_arrays():
-    before = len(jax.live_arrays())
-    T.base_graph(12, 2)
-    T.exact_factors(T.erdos_renyi(10, 0.5, 1))
-    assert len(jax.live_arrays()) == before
+    # These references keep the collector from freeing other tests' arrays meanwhile.
+    before = jax.live_arrays()
+    topologies = [T.base_graph(12, 2), T.exact_factors(T.erdos_renyi(10, 0.5, 1))]
+    assert len(jax.live_arrays()) == len(before), f"{topologies} hold device arrays"
