@@ -40,8 +40,13 @@ def write_table(docs: Path, name: str, file: Path, command: str) -> None:
                 f"{file} does not record the {entry} of its run: run the experiment "
                 "again."
             )
+    # The entry names each kind of JAX device, such as "2 x cpu", and then the machine.
+    parts = origin["device"].split(", ")
+    devices = ", ".join(part for part in parts if re.match(r"\d+ x ", part))
+    hardware = origin["device"].removeprefix(f"{devices}, ")
     machine = (
-        f"<small>Hardware: {origin['device']}. Software: {origin['packages']}.</small>"
+        f"<small>Hardware: {hardware}. JAX devices: {devices}. "
+        f"Software: {origin['packages']}.</small>"
     )
     shown = f"{table}`{command}`\n\n{machine}\n"
     texts = _texts(docs)

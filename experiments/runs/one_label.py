@@ -231,8 +231,9 @@ def _table(
         "gradients per client per round",
     )
     notes = [
-        "Each client trains LeNet on MNIST. A round has about as many steps as "
-        f"{EPOCHS} epochs in batches of {BATCH_SIZE}. The optimizer is SGD with rate "
+        f"Each client trains LeNet on MNIST, with batches of {BATCH_SIZE} images. "
+        f"In each round, a client takes enough steps for about {EPOCHS} passes over "
+        "its images. The optimizer is SGD with rate "
         "0.01, momentum 0.9, and weight decay 1e-5. "
         "The table shows the accuracy of the averaged model on the first "
         f"{test_images:,} test images. Figures with ± are the mean and standard "

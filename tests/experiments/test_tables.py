@@ -58,7 +58,8 @@ def test_writes_missing_tables_and_those_of_other_commands(quick, monkeypatch, c
     assert re.fullmatch(
         r"Before\.\n\n<!-- table: quick/synthetic -->\n.*\| DeTAG \| .*"
         r"\n`python -m experiments synthetic --iterations 20 --seeds 1`\n"
-        r"\n<small>Hardware: \d+ x cpu, [^\n]+\. Software: Python [^\n]+</small>\n"
+        r"\n<small>Hardware: \d+ cores? of [^\n]+\. JAX devices: \d+ x cpu\. "
+        r"Software: Python [^\n]+</small>\n"
         r"<!-- end of table -->\n\nAfter\.\n",
         text,
         re.S,
@@ -99,7 +100,8 @@ def test_skips_and_failures(quick, monkeypatch, capsys):
 def test_a_table_is_written_on_the_one_page_that_has_its_place(tmp_path):
     result = tmp_path / "result.txt"
     result.write_text(
-        "| a |\n\n<!--\ncommand: c\npackages: jax 1\ndevice: a CPU\n-->\n"
+        "| a |\n\n<!--\ncommand: c\npackages: jax 1\n"
+        "device: 2 x A100, 1 x T4, 4 cores, Linux\n-->\n"
     )
     (tmp_path / "first.md").write_text("No table.\n")
     with pytest.raises(UsageError, match="have 0 places"):
@@ -107,7 +109,8 @@ def test_a_table_is_written_on_the_one_page_that_has_its_place(tmp_path):
     (tmp_path / "second.md").write_text(EMPTY)
     pages.write_table(tmp_path, "quick/synthetic", result, "run it")
     assert pages.shown_table(tmp_path, "quick/synthetic") == (
-        "| a |\n\n`run it`\n\n<small>Hardware: a CPU. Software: jax 1.</small>\n"
+        "| a |\n\n`run it`\n\n<small>Hardware: 4 cores, Linux. "
+        "JAX devices: 2 x A100, 1 x T4. Software: jax 1.</small>\n"
     )
     assert (tmp_path / "second.md").read_text().endswith("After.\n")
     (tmp_path / "first.md").write_text(EMPTY)
