@@ -40,8 +40,8 @@ class Trace:
 
     Attributes:
       workers: Worker :math:`w_k` at each tick, shape `[K]`, int32.
-      staleness: Staleness :math:`\tau_k` at each tick, from 0 to :math:`k`, shape
-        `[K]`, int32.
+      staleness: Staleness :math:`\tau_k` at each tick :math:`k`, with
+        :math:`0 \le \tau_k \le k`. Shape `[K]`, int32.
       num_workers: Number of workers n.
 
     Example:

@@ -110,9 +110,9 @@ def accumulate(
 
     - With `weight=num_tokens`, the optimizer gets the gradient of the mean loss over
       all tokens in this worker's :math:`K` batches.
-    - With `worker_weight=num_tokens`, the optimizer also gets this gradient, and learns
-      how many tokens it covers: `dj.accumulate` sums the :math:`K` token counts, and
-      passes this sum to the optimizer as the keyword argument `worker_weight`. If the
+    - With `worker_weight=num_tokens`, the optimizer gets the same gradient as with
+      `weight`. In addition, `dj.accumulate` sums the :math:`K` token counts. The
+      optimizer receives this sum as its own keyword argument `worker_weight`. If the
       optimizer contains `dj.average_gradients`, that transformation then computes the
       gradient of the mean loss over the tokens of all workers. Some algorithms, such as
       `dj.d_psgd`, reject `worker_weight`.

@@ -53,11 +53,11 @@ def adaptive_momentum(
     :math:`\rho` says how similar the changes are. Without compression, it is about
     :math:`1/n` if the changes are independent noise, and 1 if they are equal. This
     transformation measures :math:`\rho` with `dj.measure_agreement`, and clips it to
-    :math:`[1/n, 1]`. From :math:`\rho`, each exchange computes an extra step, which is
-    larger if the agreement is lower. The momentum :math:`m` is a moving average of
-    these extra steps. It starts at 0, and is added to the mean change. The argument
-    `momentum` sets the decay rate :math:`\beta` of this moving average. Each exchange
-    computes
+    :math:`[1/n, 1]`. At each exchange, this transformation computes an amount by which
+    to enlarge the mean change. The lower the agreement, the larger this amount. The
+    momentum :math:`m` is a moving average of these amounts. It starts at 0, and is
+    added to the mean change. The argument `momentum` sets the decay rate :math:`\beta`
+    of this moving average. Each exchange computes
 
     .. math::
        m \leftarrow \beta m + (1 - \beta) \Bigl(\frac1\rho - 1\Bigr) \bar d_\perp,
@@ -68,9 +68,11 @@ def adaptive_momentum(
       updates from weight decay are almost parallel to the parameters, so they are
       hardly enlarged. If you use this transformation in `dj.average_parameters`, "the
       parameters" means the model that all workers shared after the previous exchange.
-    - The factor :math:`\phi = \min(1, (1 - \beta) r / 2)` fades the momentum out at the
-      end of the run. Here :math:`r` is the number of exchanges that remain after this
-      one. If the run continues beyond `num_exchanges`, :math:`\phi` stays 0.
+    - The factor :math:`\phi` fades the momentum out at the end of the run. The argument
+      `num_exchanges` is the number of exchanges that you plan for the whole run. If
+      :math:`r` of them remain after the current one,
+      :math:`\phi = \min(1, (1 - \beta) r / 2)`. In any exchanges beyond the planned
+      number, :math:`\phi` stays 0.
 
     Suppose that :math:`\phi = 1`, and that :math:`\rho` and :math:`\bar d_\perp` stay
     the same for many exchanges. The momentum then builds up, and the orthogonal part of

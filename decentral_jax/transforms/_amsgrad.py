@@ -67,8 +67,9 @@ def amsgrad(
     `functools.partial(optax.projections.projection_box, lower=-1, upper=1)`. Use only
     projections that limit each entry separately, as this one does. AMSGrad gives each
     entry its own step size. A projection that couples the entries, such as one onto a
-    ball or a simplex, ignores these step sizes. Training can then converge to a point
-    other than the optimum.
+    ball or a simplex, would have to take these step sizes into account. But
+    `projection` receives only the parameters. With such a projection, training can
+    therefore converge to a point other than the optimum.
 
     Raises:
       ValueError: If a numeric argument is out of range.

@@ -46,9 +46,10 @@ class AsynchronousState(NamedTuple):
     """State of `asynchronous`.
 
     All fields except `waits_for` are equal on all workers. Below, x_j is the master's
-    model after j ticks. The fields `recent` and `waits_for` are needed for traces with
-    artificial delays. Such a trace freely chooses the x_j at which each gradient is
-    computed.
+    model after j ticks. The fields `recent` and `waits_for` are needed only if the
+    `trace` of `dj.asynchronous` has artificial delays. With artificial delays, a
+    worker's next gradient need not use the model that the master held right after that
+    worker's last delivery.
     """
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number k of ticks so far
@@ -63,8 +64,9 @@ class AsynchronousState(NamedTuple):
     recent: optax.Params
     # shape=(), dtype=int32: index j of the model x_j that this worker will receive
     # next, or -1 if it already has the model for its next gradient. With artificial
-    # delays, the trace may choose an x_j that the master has not reached yet. The
-    # worker then keeps its parameters until the master reaches x_j.
+    # delays, this worker's next gradient may need a model x_j that the master will
+    # compute only in a later tick. The worker keeps its parameters until the master
+    # reaches x_j.
     waits_for: jax.Array
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
@@ -99,14 +101,15 @@ def asynchronous(
 
     A worker's parameters are the iterate that it has last received from the master.
     Usually, the worker that has just delivered a gradient receives the newest iterate
-    :math:`x_{k+1}`, and the other workers keep their parameters. Some traces, such as
-    those from `dj.traces.uniform_delay`, have artificial delays: they choose the
-    staleness of each tick freely. A worker then receives the iterate that the trace
-    prescribes for its next gradient. For example, if a worker next delivers in tick 10,
-    with a staleness of 3, it receives :math:`x_7`. If the master is already past
-    :math:`x_7`, the worker gets a stored copy. If the master has not reached
-    :math:`x_7` yet, the worker keeps its parameters until then. To get the master's
-    model, call `dj.eval_params`.
+    :math:`x_{k+1}`, and the other workers keep their parameters. A gradient's staleness
+    thus usually follows from when its worker last delivered. Some traces, such as those
+    from `dj.traces.uniform_delay`, have artificial delays instead: the staleness does
+    not depend on the worker's last delivery. With such a trace, a worker receives the
+    iterate that gives its next gradient the staleness listed in the trace. For example,
+    if a worker next delivers in tick 10, with a staleness of 3, it receives
+    :math:`x_7`. If the master is already past :math:`x_7`, the worker gets a stored
+    copy. If the master has not reached :math:`x_7` yet, the worker keeps its parameters
+    until then. To get the master's model, call `dj.eval_params`.
 
     `optimizer` is the master's optimizer, and receives the master's iterate as
     `params`. It also receives :math:`\tau_k` as the keyword argument `staleness`, which

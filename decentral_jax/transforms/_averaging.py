@@ -112,15 +112,16 @@ class PeriodicAveragingState(NamedTuple):
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
     # Model z that resulted from the last exchange. Shaped like the parameters, in at
     # least float32. Without a topology, z is equal on all workers. The paragraph
-    # "Memory" of `dj.average_parameters` says when the workers store z. If they do not,
-    # this field is `()`.
+    # "Memory" of `dj.average_parameters` says when the workers store z. If z is not
+    # stored, this field is `()`.
     start: optax.Params
     # States of the outer optimizer, one for each fragment of the model. Without a
     # topology, they are equal on all workers.
     outer: tuple[optax.OptState, ...]
-    # Records which parameters are averaged. It has the tree structure of the
-    # parameters, but holds no data. Parameters that `optax.masked` or `optax.partition`
-    # excludes have an `optax.MaskedNode` instead.
+    # A tree that shows which parameters are averaged. It has the structure of the
+    # parameters, with an empty placeholder in place of each array. If `optax.masked` or
+    # `optax.partition` excludes an array from the averaging, its placeholder is an
+    # `optax.MaskedNode`.
     covers: PyTree = ()
 
 
@@ -198,8 +199,9 @@ def average_parameters(
     active workers, and all workers adopt the result. If no worker is active, the mean
     includes all workers. With a `topology`, an inactive worker does not average with
     its neighbors. Each neighbor uses its own model in place of the inactive worker's.
-    The mixing matrix must then be symmetric, without negative weights; see `dj.mix`. If
-    you set the argument `exchange`, passing `active` raises `ValueError`.
+    If you pass `active`, the mixing matrix of `topology` must be symmetric, without
+    negative weights; see `dj.mix`. If you set the argument `exchange`, passing `active`
+    raises `ValueError`.
 
     **Weights.** Without a `topology`, `update` also accepts `worker_weight`, this
     worker's weight in the mean, such as the size of its data set. The weight matters
@@ -210,17 +212,18 @@ def average_parameters(
     the average with `active=False`. Without a `topology`, that worker still adopts the
     average, by adding an update to its parameters. Rounding in this addition can leave
     the worker far from the average: in float32, `1e10 + (1 - 1e10)` is 0 instead of 1.
-    What happens next depends on the arguments:
+    Whether the worker recovers depends on the arguments:
 
     - With `blend`, the worker keeps a part of its huge parameters.
-    - With `outer`, `delay`, or `wire_dtype`, the worker stores the common model. If
-      `blend` is 0, the next call of `update` can use that model to correct the rounding
-      error. The correction runs only if that call gets the argument `active`, with
-      either value. So pass `active` in every step.
+    - Without `blend`, but with `outer`, `delay`, or `wire_dtype`, the worker already
+      has a copy of the common model. The next call of `update` can use this copy to
+      correct the rounding error. The correction runs only if that call gets the
+      argument `active`, with either value. So pass `active` in every step.
     - Without `blend`, `outer`, `delay`, and `wire_dtype`, the rounding error remains
       until the worker adopts the next average. Pass `active=False` for that exchange,
-      too, to keep the error out of the average. Or pass `outer=optax.sgd(1.0)`. The
-      worker then stores the common model, and can correct the error in the next step.
+      too, to keep the error out of the average. Or pass `outer=optax.sgd(1.0)`. With
+      this outer optimizer, the worker has a copy of the common model, and can correct
+      the error in the next step.
 
     No update can repair parameters that are inf or NaN.
 

@@ -114,9 +114,9 @@ def compressed_gossip(
     worker therefore changes its public model only if the worker and all of its
     neighbors are present. All workers, even missing ones, still move toward their
     neighbors in every step, because this move needs only the stored
-    :math:`s_i - \hat x_i`. During an outage, this stored value is out of date. A long
-    outage can therefore drive the models apart. If workers are often missing, lower
-    `consensus_rate`.
+    :math:`s_i - \hat x_i`. While a worker or one of its neighbors is missing, this
+    stored difference is out of date. A long absence can therefore drive the models
+    apart. If workers are often missing, lower `consensus_rate`.
 
     References:
       Koloskova, Stich & Jaggi, "Decentralized Stochastic Optimization and Gossip

@@ -171,7 +171,8 @@ def error_feedback(
     worker stores both if any of the following holds:
 
     - `period` is above 1.
-    - `detach` is 0, and `evaluate` is "averaged".
+    - `detach` is 0, and you pass `evaluate="averaged"`, which makes `dj.eval_params`
+      add the mean residual to the shared model.
     - `detach` is above 0 and below 0.1.
     - `detach` is a JAX array.
     - `detach` is above 0, and some parameters are in half precision.

@@ -33,10 +33,10 @@ class ErrorResetState(NamedTuple):
     # Shared model: this worker's parameters minus its error. It is bitwise equal on all
     # workers. Shaped like the parameters, in at least float32.
     shared: optax.Params
-    # This worker's error: what compression has left out of its updates, and the workers
-    # have not averaged yet. Shaped like the parameters, in at least float32. The error
-    # is stored only if some parameters are in half precision. Otherwise, this field is
-    # `()`.
+    # This worker's error: the part of its updates that compression has left out. The
+    # workers have not averaged this part yet. Shaped like the parameters, in at least
+    # float32. The error is stored only if some parameters are in half precision.
+    # Otherwise, this field is `()`.
     error: optax.Params
     # States of `compressor` and of `reset_compressor`, equal on all workers.
     memory: tuple[PyTree, PyTree]

@@ -71,11 +71,13 @@ def exact_phases(
     gradients, and never their models. Rounding errors can therefore slowly move the
     models apart. In half precision, the models could move apart much faster. Each phase
     therefore ends with an additional gossip round for any half-precision parameters.
-    The weights of `topology` might change the mean model. That round therefore uses
-    Metropolis weights: two neighbors give each other the weight :math:`1 / (1 + d)`,
-    where :math:`d` is the larger of their numbers of neighbors. Avoid optimizers such
-    as Lion, which reduce each entry of the update to its sign. Rounding can give an
-    entry near 0 opposite signs on two workers, which then step in opposite directions.
+    This additional round must preserve the mean of the workers' models, which the
+    mixing matrix of `topology` does not guarantee. The round therefore uses Metropolis
+    weights instead of that matrix. Two neighbors give each other the weight
+    :math:`1 / (1 + d)`, where :math:`d` is the number of neighbors of whichever worker
+    has more. Avoid optimizers such as Lion, which reduce each entry of the update to
+    its sign. Rounding can give an entry near 0 opposite signs on two workers, which
+    then step in opposite directions.
 
     References:
       Lu & De Sa, "Optimal Complexity in Decentralized Training", ICML 2021,

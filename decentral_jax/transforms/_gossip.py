@@ -40,9 +40,10 @@ class GossipState(NamedTuple):
     """State of `gossip`, `clipped_gossip`, and `trimmed_gossip`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of rounds so far
-    # Records which parameters are averaged. It has the tree structure of the
-    # parameters, but holds no data. Parameters that `optax.masked` or `optax.partition`
-    # excludes have an `optax.MaskedNode` instead.
+    # A tree that shows which parameters are averaged. It has the structure of the
+    # parameters, with an empty placeholder in place of each array. If `optax.masked` or
+    # `optax.partition` excludes an array from the averaging, its placeholder is an
+    # `optax.MaskedNode`.
     covers: PyTree = ()
 
 
@@ -53,7 +54,7 @@ def gossip(
     wire_dtype: jax.typing.DTypeLike | None = None,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Adds a move toward the neighbors' parameters to the optimizer's update.
+    r"""Changes the update so that it also moves a worker toward its neighbors' models.
 
     Let :math:`x_i` be the parameters of worker :math:`i`, and let :math:`u_i` be its
     incoming update. Let :math:`W` be the mixing matrix of `topology`. The argument
@@ -182,8 +183,8 @@ def exact_diffusion(
     Instead of :math:`x_{t-1}` and :math:`u_{t-1}`, a worker stores a single correction
     :math:`c`, which starts at 0. For exact diffusion,
     :math:`c = x_t - x_{t-1} - u_{t-1}`. For EXTRA,
-    :math:`c = x_t - W x_{t-1} - u_{t-1}`. The resulting models are the same as in the
-    formulas above.
+    :math:`c = x_t - W x_{t-1} - u_{t-1}`. Storing :math:`c` saves memory, and does not
+    change the :math:`x_{t+1}` of either method.
 
     With "adapt_then_combine", you can set `period` to a number :math:`K` above 1.
     Between exchanges, each worker then takes corrected steps,

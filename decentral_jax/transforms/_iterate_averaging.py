@@ -51,7 +51,7 @@ def _beginning_at(
 def iterate_averaging(
     delta: float | jax.Array, *, detach: float | jax.Array = 0.0
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Sets the parameters to a weighted mean of a model and its moving average.
+    r"""Keeps a moving average of the trained weights, and mixes it into the parameters.
 
     This transformation stores two models. It adds each incoming update :math:`u` to the
     first model :math:`z`, which is called the iterate. The second model :math:`x` is a
@@ -67,8 +67,8 @@ def iterate_averaging(
     and sets the parameters to :math:`y`. `dj.eval_params` returns :math:`x`, averaged
     over the workers.
 
-    This transformation computes the parameters that `dj.error_feedback` gives on
-    average with a random compressor. Suppose that a single worker applies
+    This transformation uses no compressor, but imitates `dj.error_feedback` with a
+    compressor that picks entries at random. Suppose that a single worker applies
     `dj.error_feedback(compressor, detach=detach)` to a given sequence of updates.
     Suppose also that the compressor sends a random fraction :math:`\delta` of the
     entries, as `dj.compression.random_k` does. The expected value of that worker's

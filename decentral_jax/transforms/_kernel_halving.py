@@ -66,14 +66,15 @@ def kernel_halving(
     to train, and :math:`\delta` is the constant 0.5. The notation :math:`(x)_+` means
     :math:`\max(x, 0)`. Both :math:`r` and :math:`\sigma` start each epoch at 0.
 
-    Each worker's batch must have an even size, but `num_examples` may be odd. The
-    workers communicate as in `dj.d_grab`. Each worker holds one slice of :math:`r`, and
-    receives the matching slice of every difference. Each worker computes inner products
-    from the slices that it holds, and an all-reduce adds these partial results to give
-    the inner products of the whole vectors. The workers also average their gradients.
-    In addition, each worker sends the squared norm of each of its differences. The code
-    that accompanies the paper below uses only one worker. This transformation extends
-    the method to several workers.
+    Each worker's batch must have an even size. `num_examples` is the number of examples
+    in each worker's data set, and may be odd. The workers communicate as in
+    `dj.d_grab`. Each worker holds one slice of :math:`r`, and receives the matching
+    slice of every difference. Each worker computes inner products from the slices that
+    it holds, and an all-reduce adds these partial results to give the inner products of
+    the whole vectors. The workers also average their gradients. In addition, each
+    worker sends the squared norm of each of its differences. The code that accompanies
+    the paper below uses only one worker. This transformation extends the method to
+    several workers.
 
     References:
       Carrell, Gong, Shetty, Dwivedi & Mackey, "Low-Rank Thinning", ICML 2025, with code

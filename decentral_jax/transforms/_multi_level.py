@@ -28,9 +28,10 @@ class MultiLevelState(NamedTuple):
     """
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of ticks so far
-    # Records which parameters are averaged. It has the tree structure of the
-    # parameters, but holds no data. Parameters that `optax.masked` or `optax.partition`
-    # excludes have an `optax.MaskedNode` instead.
+    # A tree that shows which parameters are averaged. It has the structure of the
+    # parameters, with an empty placeholder in place of each array. If `optax.masked` or
+    # `optax.partition` excludes an array from the averaging, its placeholder is an
+    # `optax.MaskedNode`.
     covers: PyTree = ()
 
 
@@ -42,9 +43,10 @@ class MultiLevelSharesState(NamedTuple):
     # Afterward, it is n times this worker's entry in `shares`, where n is the total
     # number of workers.
     weight: jax.typing.ArrayLike
-    # Records which parameters are averaged. It has the tree structure of the
-    # parameters, but holds no data. Parameters that `optax.masked` or `optax.partition`
-    # excludes have an `optax.MaskedNode` instead.
+    # A tree that shows which parameters are averaged. It has the structure of the
+    # parameters, with an empty placeholder in place of each array. If `optax.masked` or
+    # `optax.partition` excludes an array from the averaging, its placeholder is an
+    # `optax.MaskedNode`.
     covers: PyTree
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
@@ -94,9 +96,9 @@ def multi_level(
     `shares` gives each worker's share of all data, with one row per hub. The shares of
     all rows together must sum to 1, and None means equal shares. The model of a worker
     with share 0 does not count in the averages. Every hub has as many workers as the
-    size of `worker_axis`. To simulate a smaller hub, pass a shorter row, which is
-    padded with zeros. At least one row must have the full length, the size of
-    `worker_axis`.
+    size of `worker_axis`. To simulate a hub with fewer workers, give that hub a shorter
+    row in `shares`. Workers beyond the end of the row get a share of 0. At least one
+    row must have the full length, the size of `worker_axis`.
 
     Place this transformation last in a chain. Suppose that the parameters take `b`
     bytes, and that each hub has `n` workers, each on its own device. Every `tau` ticks,

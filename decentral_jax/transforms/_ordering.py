@@ -40,9 +40,10 @@ class OrderingState(NamedTuple):
     # An int32 vector in which transformations such as `dj.grab` build the order of the
     # next epoch, step by step.
     following: jax.Array
-    # Running sums of gradients. Transformations such as `dj.grab` add or subtract a
-    # term for each example, so as to keep a sum small. This choice decides whether the
-    # example goes toward the front or the back of the next epoch's order. With
+    # Running sums of gradients. Transformations such as `dj.grab` compute a vector from
+    # each example's gradient. They add this vector to a running sum or subtract it,
+    # whichever keeps that sum small. The chosen sign decides whether the example goes
+    # toward the front or the back of the next epoch's order. With
     # `dj.random_reshuffling`, this field is `()`.
     balance: PyTree
 

@@ -28,17 +28,18 @@ class PushSumState(NamedTuple):
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of rounds so far
     weight: jax.Array  # shape=(), at least float32: this worker's weight w
-    # Records which parameters are averaged. It has the tree structure of the
-    # parameters, but holds no data. Parameters that `optax.masked` or `optax.partition`
-    # excludes have an `optax.MaskedNode` instead.
+    # A tree that shows which parameters are averaged. It has the structure of the
+    # parameters, with an empty placeholder in place of each array. If `optax.masked` or
+    # `optax.partition` excludes an array from the averaging, its placeholder is an
+    # `optax.MaskedNode`.
     covers: PyTree
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
         """Returns `weight * params`, which `dj.eval_params` then averages.
 
-        Push-sum divides each worker's model by its `weight` to get `params`.
-        Multiplying by `weight` undoes this division. Gossip does not change the
-        workers' mean of these products.
+        In push-sum, `params` is the value that the worker gossips, divided by the
+        worker's `weight`. Multiplying by `weight` undoes this division. Gossip
+        preserves the mean of `weight * params` over all workers.
         """
         return weighted_model(params, self.weight)
 
@@ -50,12 +51,12 @@ def push_sum(
 
     Each worker sends a fraction of its model :math:`x`, such as :math:`x / 3`, to each
     of its neighbors, and keeps the remaining fraction. It then adds up what it has kept
-    and what it has received. A worker may receive more or less than it gives away. For
-    example, it may keep 1/2 of its model and receive 1/3 of another. These fractions
-    add up to 5/6 instead of 1, so the sum must be divided by 5/6 to be an average. To
-    find this divisor, each worker also has a number :math:`w`, its weight. The weight
-    starts at 1, and is sent and added up like :math:`x`. The rescaled model is
-    :math:`z = x / w`.
+    and what it has received. The fractions that a worker keeps and receives need not
+    add up to 1. For example, a worker may keep 1/2 of its model and receive 1/3 of
+    another. These fractions add up to 5/6 instead of 1, so the sum must be divided by
+    5/6 to be an average. To find this divisor, each worker also has a number :math:`w`,
+    its weight. The weight starts at 1, and is sent and added up like :math:`x`. The
+    rescaled model is :math:`z = x / w`.
 
     Let :math:`P_t` be the mixing matrix of `topology` in step :math:`t`. Each of its
     columns must sum to 1. With the incoming update :math:`u`, each step computes

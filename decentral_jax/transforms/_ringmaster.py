@@ -17,10 +17,10 @@ __all__ = ["RingmasterState", "ringmaster"]
 class RingmasterState(NamedTuple):
     """State of `ringmaster`."""
 
-    # shape=(R,), dtype=int32: ages of the last R gradients that the master has applied,
-    # where R is `threshold`. The age of a gradient is 1 right after its arrival. It
-    # grows by 1 whenever another gradient arrives, even an ignored one. Entries that
-    # are not used yet hold the largest int32.
+    # shape=(R,), dtype=int32: one counter for each of the last R gradients that the
+    # master has applied, where R is `threshold`. A gradient's counter is 1 right after
+    # that gradient arrives. The counter grows by 1 whenever another gradient arrives,
+    # even an ignored one. Entries that are not used yet hold the largest int32.
     ages: jax.Array
     # State of the wrapped optimizer.
     inner: optax.OptState
@@ -49,9 +49,9 @@ def ringmaster(
     functions count every gradient that arrives, even an ignored one. For example,
     ignored gradients count toward the `num_gradients` of `dj.engine.run`, and toward
     the staleness recorded in a `dj.traces.Trace`. The staleness in the trace can
-    therefore exceed the delay :math:`\delta`, which counts only applied gradients. The
-    keyword argument `staleness` that `optimizer` receives holds :math:`\delta`, not the
-    value in the trace.
+    therefore exceed the delay :math:`\delta`, which counts only applied gradients.
+    `dj.ringmaster` passes a keyword argument `staleness` to `optimizer.update`. Its
+    value is the delay :math:`\delta`, not the staleness in the trace.
 
     References:
       Maranjyan, Tyurin & Richtárik, "Ringmaster ASGD: The First Asynchronous SGD with

@@ -38,9 +38,9 @@ def clipped_gossip(
     Here :math:`\tau` is `radius`, and the norm is taken over all arrays together.
     Whatever neighbor :math:`j` sends, its message can move the model of worker
     :math:`i` by at most :math:`W_{ij} \tau` per step. A message that contains inf or
-    NaN has no effect. If no two neighbors' updated models are more than :math:`\tau`
-    apart, nothing is clipped. The step then equals `dj.gossip` with
-    `order="adapt_then_combine"`.
+    NaN has no effect. Nothing is clipped if :math:`\|y_j - y_i\| \le \tau` for every
+    worker :math:`i` and each of its neighbors :math:`j`. The step then equals
+    `dj.gossip` with `order="adapt_then_combine"`.
 
     Place this transformation last in a chain. Choose a `radius` slightly above the
     usual distance between the models of two neighbors. Each worker sends its parameters
