@@ -13,8 +13,8 @@ never writes into an existing checkpoint. Each checkpoint holds:
 - `state/`: the arrays, written by Orbax.
 - `notes.json`: the argument `data` of `Checkpoints.save`, and facts about the
   checkpoint, such as the sizes of the worker axes and the structure of the state.
-- `digests.json`: the SHA-256 digest of each other file. This file is written last, and
-  marks the checkpoint as complete.
+- `digests.json`: the SHA-256 digests of all other files in the checkpoint.
+  `digests.json` is written last, and marks the checkpoint as complete.
 """
 
 from decentral_jax._core.wording import suggest_names

@@ -92,7 +92,7 @@ class Checkpoints:
     the program, or use a `with` block. Otherwise, the last checkpoint may stay
     unfinished.
 
-    A *run* is a series of checkpoints that continue each other, even across restarts of
+    Each checkpoint belongs to one training *run*. A run can span several restarts of
     the program. After each save, a `Checkpoints` object keeps the latest `keep`
     checkpoints of its run, and deletes the older ones. A new object starts a new run,
     unless it restores a checkpoint. In that case, it continues that checkpoint's run,
@@ -107,11 +107,12 @@ class Checkpoints:
 
     - It keeps the latest `keep` complete checkpoints of the current run, at most one
       per step. It deletes the run's other checkpoints.
-    - It also deletes unfinished checkpoints of other runs, but only those that it has
-      already warned about. It logs such a warning when `restore` finds an unfinished
-      checkpoint while searching for the latest complete one. `save` logs the same
-      warning if it finds an unfinished checkpoint of a later step. The cleanup never
-      deletes a checkpoint, of any run, whose step is later than the step just saved.
+    - It deletes an unfinished checkpoint of another run only if `restore` or `save` has
+      logged a warning about that checkpoint. `restore` warns about the unfinished
+      checkpoints that it skips while searching for the latest complete one. `save`
+      warns about unfinished checkpoints whose step is later than the step being saved.
+      The cleanup never deletes a checkpoint, of any run, whose step is later than the
+      step just saved.
     - Whenever it deletes a checkpoint, it also finishes any earlier deletion that was
       interrupted.
 
@@ -216,10 +217,10 @@ class Checkpoints:
             200 levels deep.
 
         Raises:
-          ValueError: If the folder holds a complete checkpoint of a later step. Saving
-            would be useless, because `restore` would choose that later checkpoint. The
-            error is also raised if `data` exceeds its limits, or if some processes
-            cannot see the folder.
+          ValueError: If the folder holds a complete checkpoint whose step is later than
+            `step`. Saving would be useless, because `restore` would choose that later
+            checkpoint. The error is also raised if `data` exceeds its limits, or if
+            some processes cannot see the folder.
           RuntimeError: If the previous save has failed in the background.
         """
         # Only one save runs at a time.
@@ -281,9 +282,9 @@ class Checkpoints:
           this library's own states, such as the residuals of error feedback. However,
           the step counters that this library keeps for learning-rate schedules are not
           reset. A warning names the states that are initialized again.
-        - The state may also hold arrays that belong neither to the parameters nor to an
-          optimizer, such as batch statistics. Such an array is kept if it was equal on
-          all old workers. Floating-point arrays that differed are averaged. Integer and
+        - The checkpoint may also hold arrays that are neither parameters nor optimizer
+          state, such as batch statistics. Such an array is kept if it was equal on all
+          old workers. Floating-point arrays that differed are averaged. Integer and
           Boolean arrays that differed are converted by the function that you pass as
           `integers`. PRNG keys that differed are replaced by a new key for each worker.
           Any uint32 array of the shape `[..., 2]` counts as a key, too, because

@@ -90,12 +90,13 @@ def run(
 
     .. math:: s_{k+1} = (1 - \tfrac{1}{n}) s_k + \tfrac{1}{n} s'_k.
 
-    With `synchronous=True`, the new model state is instead the mean of the states that
-    the workers return. In both modes, the running averages of BatchNorm adapt more
-    slowly than with one worker. With `synchronous=True`, they need about n times as
-    many batches as they would with one worker. In asynchronous training, they need up
-    to about 2n times as many. These numbers count the batches of all workers together.
-    If a run is short and has many workers, use a smaller momentum for BatchNorm.
+    With `synchronous=True`, the master waits for all workers that have batches left.
+    The new model state is the mean of the states that these workers return. With or
+    without `synchronous`, the running averages of BatchNorm adapt more slowly than with
+    one worker. With `synchronous=True`, adapting takes about n times as many batches,
+    counted over all workers together. In asynchronous training, adapting takes up to
+    about 2n times as many batches. If a run is short and has many workers, use a
+    smaller momentum for BatchNorm.
 
     Only floating-point values of the model state are averaged. The master copies the
     other values, such as counters and PRNG keys, from the worker that sent the
@@ -133,11 +134,12 @@ def run(
         has batches left, and applies the mean of these gradients. The last update
         averages only as many gradients as are needed to reach `num_gradients`.
       max_staleness: Upper bound on the staleness of a gradient, or None for no bound.
-        In asynchronous training, the bound must be at least `num_workers - 1`. The
-        reason is that all workers begin with the same parameters. The master applies
-        their first gradients one at a time, so the last one is at least
-        `num_workers - 1` updates old. The master may hold back the gradients of fast
-        workers, so that a slow worker's gradient does not become too stale.
+        In asynchronous training, the bound must be at least `num_workers - 1`. A
+        smaller bound cannot be met, because the master applies the workers' first
+        gradients one at a time. All these gradients are computed from the initial
+        parameters, so the last one is at least `num_workers - 1` updates old. The
+        master may hold back the gradients of fast workers, so that a slow worker's
+        gradient does not become too stale.
       devices: Devices to which the workers are assigned in round-robin order, if the
         workers are threads (see `actors`). The default is all devices of this process.
         The master uses the first device.
@@ -178,8 +180,9 @@ def run(
 
     Raises:
       ValueError: If an argument is invalid, or inconsistent with the others. For
-        example, JAX may fail to trace `gradient` with a worker's first batch, or
-        `opt_state` or the checkpoint may belong to another model.
+        example, the error is raised if JAX cannot trace `gradient` with a worker's
+        first batch. It is also raised if `opt_state` or the checkpoint belongs to
+        another model.
       ValueError: If all workers run out of batches before `num_gradients` gradients
         have been applied.
       RuntimeError: If a worker fails after `max_failures` replacements, or if writing a

@@ -161,8 +161,8 @@ class Peer:
         string if it opens no port. With `join`, the value may change when the peer
         learns its public address.
       params: The model from which to start training. It is normally the argument
-        `params`. If this peer starts while its neighbors are already training, it is
-        the model that the constructor has copied from a neighbor.
+        `params`. If this peer starts while its neighbors are already training, the
+        constructor copies a neighbor's model into this attribute instead.
       step: The current step number. Each call of `start` adds 1. When the peer starts
         late or falls behind, and copies a neighbor's model, the number jumps to that
         neighbor's step. If a restarted peer has found no model to copy, `step` is 0.
@@ -170,8 +170,8 @@ class Peer:
         pass the saved model to your first call of `start`.
       metrics: A dictionary into which you can put numbers, such as the loss. The
         monitoring command `python -m decentral_jax.peers` shows them.
-      trace: The last 100,000 log entries, of the class `Heard`. They say which
-        neighbors' models the peer used in each step.
+      trace: A log of which neighbors' models the peer used in each step. The log keeps
+        the last 100,000 entries, each a `dj.peers.Heard` object.
       ignored: Set of the indices of neighbors that this peer does not average with. For
         example, `peer.ignored.add(3)` excludes peer 3. This does not stop other peers
         from averaging with peer 3. The mean that `finish` returns can also still
@@ -320,12 +320,11 @@ class Peer:
         weights. If you passed `record` to `Peer`, `weight` must be 1.
 
         Raises:
-          RuntimeError: If `python -m decentral_jax.launch` has restarted this peer too
-            late. A restarted peer normally copies the model of a neighbor that is still
-            training. The error is raised if this peer has found no such neighbor, and
-            another peer has already finished. If you have a checkpoint, you can avoid
-            the error: set `Peer.step` to the saved step before this call, and pass the
-            saved model as `params`.
+          RuntimeError: If `python -m decentral_jax.launch` has restarted this peer, but
+            the peer has found no model to copy, and another peer has already finished.
+            A restarted peer normally copies the model of a neighbor that is still
+            training. If you have a checkpoint, you can avoid the error: set `Peer.step`
+            to the saved step before this call, and pass the saved model as `params`.
         """
         weight = float(check_interval("weight", weight, 0, 2.0**63, "neither"))
         if weight != 1 and self._record is not None:
@@ -627,12 +626,12 @@ class Pending:
     def mixed(self, timeout: float | None = None) -> optax.Params:
         """Returns the weighted average of this peer's model and the received models.
 
-        This method waits for each neighbor's model that is missing, or more than
-        `staleness` steps out of date (see `Peer`). With `staleness=None`, it does not
-        wait for new models. The method waits at most `timeout` seconds. With
-        `timeout=None`, it waits as long as the transfers make progress. It still gives
-        up on a neighbor that sends no model, after the time that you set with
-        `Peer(timeout=...)`.
+        This method waits until it has a recent model from each neighbor. A model is
+        recent if it is at most `staleness` steps out of date (see `Peer`). With
+        `staleness=None`, the method does not wait for new models. The method waits at
+        most `timeout` seconds. With `timeout=None`, it waits as long as the transfers
+        make progress. It still gives up on a neighbor that sends no model, after the
+        time that you set with `Peer(timeout=...)`.
 
         If you passed `outer` to `Peer`, the result is the model after the outer step.
         If the neighbors have continued without this peer, it may have to catch up. The

@@ -38,8 +38,9 @@ class Heard(_Fields):
 
     Attributes:
       step: Number of the step.
-      steps: The neighbors' models that the peer used. For example, `{3: 17}` means that
-        the peer used the model that peer 3 passed to `Peer.start` in step 17.
+      steps: Maps each neighbor's index to the step number of the model that the peer
+        used from that neighbor. For example, `{3: 17}` means that the peer used the
+        model that peer 3 passed to `Peer.start` in step 17.
       seconds: Time at the end of the step. `Peer` takes it from `time.time`.
       joined: True if the peer copied a neighbor's model instead of taking a training
         step, for example because the peer started late. The attribute `step` is then
@@ -47,14 +48,15 @@ class Heard(_Fields):
         entry, for the copied model.
       caught_up: True if the peer replaced its model with a neighbor's, because it had
         fallen behind or been disconnected. `steps` then has only one entry, for the
-        copied model. Without an outer optimizer, the peer still adds its own update to
-        the copy. With an outer optimizer, it adds no update, so both `caught_up` and
-        `joined` are True.
-      processes: A dictionary from peer indices to IDs, for this peer and for each
-        neighbor in `steps`. A peer's ID is a random number that it draws when it
-        starts. After a peer restarts or copies a neighbor's model, it may go through
-        the same step number again, with a different model. The peer then has a new ID,
-        so that the log can tell the two models apart.
+        copied model. Without an outer optimizer, the peer still adds the current step's
+        update to the copy. With an outer optimizer, copying the model takes the place
+        of the training step, so `joined` is True as well.
+      processes: Numbers that tell apart two models with the same peer index and step
+        number. A peer may repeat a step number after it restarts or copies a neighbor's
+        model. Each peer therefore draws a random ID whenever it starts. The peer also
+        changes its ID whenever copying a model makes it repeat a step number.
+        `processes` maps the index of this peer, and of each neighbor in `steps`, to
+        that peer's ID.
     """
 
     __slots__ = ()

@@ -86,23 +86,30 @@ def replay(
     Here, :math:`W` is the mixing matrix, and :math:`A` is the set of neighbors whose
     models the peer used.
 
-    The trace groups the steps of all peers into *rounds*. In a round, each peer
-    finishes at most one step. Each call of `update` normally replays one round. If the
-    peers used an outer optimizer, pass it as `outer`. A round then takes `period`
-    calls, one for each local step. `trace.steps[k, i]` is the step that peer `i` is
-    working on in round `k`. In that round, give worker `i` the batch that the peer used
-    in that step. One step of a slow peer can span several rounds. The worker that
-    replays this peer computes gradients in each of these rounds, but uses only those of
-    the last round. With `outer`, the peer takes its local steps first, and then waits
-    for its neighbors' models. The worker therefore uses only the gradients of the first
-    round. If a peer restarted and copied a neighbor's model, its worker copies that
-    model too, and initializes its optimizer state again. After the last round of the
-    trace, the models no longer change.
+    The trace sorts the steps of all peers into groups that can be computed at the same
+    time. These groups are called *rounds*, but they are not the rounds of gossip. In a
+    round of the trace, each peer finishes at most one step. Each call of `update`
+    normally replays one round. If the peers used an outer optimizer, pass it as
+    `outer`. A round then takes `period` calls, one for each local step.
+    `trace.steps[k, i]` is the step that peer `i` is working on in round `k`. In that
+    round, give worker `i` the batch that the peer used in that step.
+
+    One step of a slow peer can span several rounds. The worker that replays this peer
+    computes gradients in each of these rounds. Without `outer`, the worker uses only
+    the gradients from the last of these rounds. With `outer`, one step of the trace
+    consists of the peer's local steps, followed by a wait for the neighbors' models.
+    The worker therefore uses only the gradients from the round in which the step
+    begins.
+
+    If a peer restarted and copied a neighbor's model, its worker copies that model too,
+    and initializes its optimizer state again. After the last round of the trace, the
+    models no longer change.
 
     A replay is meant for studying a run, not for efficient training. Each worker keeps
     copies of its recent models, because other workers may still need them. In each
-    round, each worker also sends a whole model to every other worker. With `outer`, the
-    workers also exchange the state of their outer steps.
+    round, each worker also sends a whole model to every other worker. With `outer`,
+    each worker also sends the state of its outer optimizer, and the model from which
+    its local steps began.
 
     Args:
       optimizer: The optimizer with which the peers computed their updates.

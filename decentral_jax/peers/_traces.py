@@ -61,14 +61,16 @@ class Trace:
       used: Which models the peers used, `[K, n, n]`. The entry `[k, i, j]` says which
         model of peer `j` was used by peer `i` in round `k`, or is -1 if none was used.
         A model is identified by its serial number, which is normally the step in which
-        peer `j` sent it. The field `numbers` describes the exception. Because this
-        array can be large, it is computed when it is first needed.
+        peer `j` sent it. The description of `numbers` says when the serial number
+        differs from the step. Because `used` can be large, it is computed only when it
+        is first needed.
       joins: Whether the peer copied a neighbor's model instead of taking a step, for
         example because it started late. The shape is `[K, n]`.
       catches_up: Whether a running peer replaced its model with a neighbor's, because
-        it had fallen behind or been disconnected. Without an outer optimizer, the peer
-        adds its own update to the copied model. In that case, the peer has still taken
-        a step, so its entry in `joins` is False. The shape is `[K, n]`.
+        it had fallen behind or been disconnected. A peer without an outer optimizer
+        still completes the step in which it catches up: it adds that step's update to
+        the copied model. Such a peer's entry in `joins` is therefore False. The shape
+        is `[K, n]`.
       seconds: Time at which the peer finished the step, `[K, n]`. In a real run, it is
         the peer's `time.time()`. It is NaN in rounds in which the peer finishes no
         step.
@@ -273,9 +275,10 @@ def load_trace(folder: str | os.PathLike) -> Trace:
       ValueError: If a file cannot be read, for example because it is too large, or has
         a newer format than this release knows. The error is also raised if the files
         contain no usable step.
-      ValueError: If the file names are not consecutive: `0.jsonl`, `1.jsonl`, and so
-        on. This does not apply to peers created with `Peer(join=...)`, because their
-        indices are random.
+      ValueError: If the file names are not consecutive. Each file is named after its
+        peer's index: `0.jsonl`, `1.jsonl`, and so on. Peers created with
+        `Peer(join=...)` have random indices, so their file names need not be
+        consecutive.
 
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp, tempfile

@@ -93,14 +93,14 @@ class Workers:
         If you wrap the algorithm in `dj.sharded`, a device does not send whole arrays
         to other workers, but only the shards that it holds.
       explicit: Pass True if your training step uses JAX's explicit sharding, for
-        example by passing `out_sharding` to JAX functions. If `shape` is a mesh, that
-        mesh is then used unchanged. Otherwise, this class creates a mesh with only
-        Explicit axes (`jax.sharding.AxisType.Explicit`). With False or None, all axes
-        of `workers.mesh` are Auto axes. In that case, a mesh that you pass is copied,
-        and the copy has Auto axes. You should then pass `workers.mesh` to
-        `jax.set_mesh`, not your original mesh. False and None differ only in a warning.
-        With None, you are warned if your mesh has Explicit axes and is already set with
-        `jax.set_mesh`.
+        example by passing `out_sharding` to JAX functions. With True, a mesh that you
+        pass as `shape` is used unchanged. If you pass True and no mesh, `Workers`
+        creates a mesh with only Explicit axes (`jax.sharding.AxisType.Explicit`). With
+        False or None, all axes of `workers.mesh` are Auto axes. In that case, a mesh
+        that you pass is copied, and the copy has Auto axes. You should then pass
+        `workers.mesh` to `jax.set_mesh`, not your original mesh. False and None differ
+        only in a warning. With None, you are warned if your mesh has Explicit axes and
+        is already set with `jax.set_mesh`.
 
     Attributes:
       axis_name: Name of the worker axis, to pass to algorithms and transformations. It
@@ -120,9 +120,10 @@ class Workers:
     Raises:
       ValueError: If workers must share devices, and cannot be divided evenly among
         them.
-      ValueError: If a process of the job would get no worker. Also if the processes
-        pass arguments that give different worker axes, inner axes, or topologies. Both
-        checks are skipped if you pass `devices` or a mesh.
+      ValueError: If a process of the job would get no worker. This is not checked if
+        you pass `devices` or a mesh.
+      ValueError: If the processes pass arguments that give different worker axes, inner
+        axes, or topologies. This is not checked if you pass `devices` or a mesh.
       RuntimeError: If this process is one of several in a job, but you have not called
         `dj.initialize`. The check recognizes jobs that Open MPI or
         `python -m decentral_jax.launch --processes N` has started. It is skipped if you
@@ -364,17 +365,19 @@ class Workers:
             the fields `params` and `opt_state`.
           params: The parameters of all workers, or the nnx model that the
             `nnx.Optimizer` updates. Leave it out if you pass a train state.
-          split: Whether the model stays sharded. With True, the model is on
-            `Workers.mesh`. If a worker's model is split over several devices, the
-            result stays split in the same way. With False, each process gets the whole
-            model on one of its devices. The default is True if the mesh has axes of the
-            type `jax.sharding.AxisType.Explicit`. It is also True if each worker has
-            several devices (see `inner` and `shape` in `Workers`), provided that all
-            workers run in this process. In all other cases, the default is False.
+          split: Whether to leave the returned model on the workers' devices, instead of
+            collecting it on one device. With True, the model is on `Workers.mesh`. If a
+            worker's model is split over several devices, the result stays split in the
+            same way. With False, each process gets the whole model on one of its
+            devices. The default is True if the mesh has axes of the type
+            `jax.sharding.AxisType.Explicit`. It is also True if each worker has several
+            devices (see `inner` and `shape` in `Workers`), provided that all workers
+            run in this process. In all other cases, the default is False.
 
         Returns:
-          An object like `params`. If you passed a train state, the result is a train
-          state whose `opt_state` is None.
+          One model, with the type and structure of `params`, but without the worker
+          axes. If you passed a train state, the result is a train state whose
+          `opt_state` is None.
         """
         _check_flag_or_none("split", split)
         if split is None:
@@ -420,15 +423,15 @@ class Workers:
         - With True, all changes are written back, as with `nnx.jit`. If `fn` returns
           one of the copies, the caller receives the original object, updated.
         - With False, no changes are written back. Use this for an evaluation.
-        - With None, the default, which changes are written back depends on what `fn`
-          updates and returns.
+        - With None (the default), `spmd` chooses the changes to write back. The choice
+          depends on what `fn` updates and returns.
 
         With `in_place=None`, there are three cases:
 
         - If `fn` updates an `nnx.Optimizer` and returns both the optimizer and the
-          model, you are expected to continue with the returned objects. Your nnx
-          metrics and random number streams are updated in place, unless `fn` returns
-          them too. Nothing else is written back.
+          model, your original optimizer and model are not updated. Continue with the
+          returned objects. Your nnx metrics and random number streams are updated in
+          place, unless `fn` returns them too. Nothing else is written back.
         - If `fn` updates an optimizer and does not return both the optimizer and the
           model, the new values of all variables are written back.
         - If `fn` updates no optimizer, your nnx metrics are updated in place, unless
@@ -488,8 +491,9 @@ class Workers:
           shared_argnames: Names of parameters of `fn` whose values all workers share,
             such as frozen weights, a PRNG key, or a step number. These values have no
             worker axes, and workers on the same device use the same copy. If the
-            workers span several processes, all processes must pass equal values. Put a
-            large value on the devices once, before the loop:
+            workers span several processes, all processes must pass equal values. A
+            shared argument may take much memory, as frozen weights do. To avoid copying
+            such an argument in every call, put it on the devices once, before the loop:
             `jax.device_put(x, workers.replicated)`.
           static_argnames: Names of parameters of `fn` whose values are not arrays, such
             as a string or `train=True`. The values must be hashable, and `fn` is
@@ -509,9 +513,10 @@ class Workers:
             compiled. Any further kinds of steps use the program with conditionals. When
             `spmd` first sees a counter, for example after you restore a checkpoint, it
             reads the counter's value from the devices. This read waits until the
-            devices have computed the counter. A conditional stays in the program if its
-            condition depends on data, or differs between workers. This option has no
-            effect if you call the returned function inside another `jax.jit`.
+            devices have computed the counter. Even with `specialize=True`, a
+            conditional is not removed if its condition depends on data or differs
+            between workers. `specialize` has no effect if you call the returned
+            function inside another `jax.jit`.
           compiler_options: XLA options, as in `jax.jit`. The default is
             `Workers.compiler_options`. The options have no effect if you call the
             returned function inside another `jax.jit`.
