@@ -75,10 +75,11 @@ class Collective:
 
 @dataclass(frozen=True)
 class CommunicationCost:
-    """The traffic of one worker in one call of a function. `print` shows a table.
+    """The traffic of one worker in one call of the measured function.
 
-    This *measured function* is the one that you passed to `dj.communication_cost`, or
-    the `update` of the algorithm that you passed to `dj.communication_costs`.
+    The *measured function* is the one that you passed to `dj.communication_cost`, or
+    the `update` of the algorithm that you passed to `dj.communication_costs`. If you
+    print a `CommunicationCost`, you get a table.
 
     Attributes:
       collectives: The traffic in detail, as `Collective` objects. There is one object

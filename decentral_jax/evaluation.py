@@ -37,9 +37,10 @@ def eval_params(
     give its state a method `evaluation_params(params)` that returns the worker's model
     to evaluate. The algorithm may be wrapped in `optax.chain`, `optax.masked`, or
     `optax.partition`. Leaves that a mask excludes from the algorithm are averaged
-    directly from `params`. To find the excluded leaves, `eval_params` inspects the
-    algorithm's state. If you mask an algorithm of your own, that state therefore needs
-    a field with the tree structure of the parameters, such as a momentum.
+    directly from `params`. In the algorithm's state, optax puts an `optax.MaskedNode`
+    in place of each excluded leaf. `eval_params` finds the excluded leaves by these
+    markers. If you mask an algorithm of your own, give its state a field that can hold
+    the markers: a tree with the structure of the parameters, such as a momentum.
 
     The mean includes leaves that the workers never exchange during training, such as a
     layer that each worker trains alone. Integer leaves are returned unchanged.
@@ -49,8 +50,8 @@ def eval_params(
     found to be equal is returned unchanged, because averaging it could introduce a
     rounding error. If such a leaf has 1 MiB or more, the workers do not send it at all.
     `dj.communication_cost` does not show this saving, because it cannot see the values
-    of the leaves. The saving can be lost if `axis_name` omits one of the mapped axes,
-    for example to get a separate mean for each group of workers.
+    of the leaves. If you compute a separate mean for each group of workers (see
+    `axis_name`), the workers may send even the equal leaves.
 
     If each worker has several devices, a checksum needs extra communication among these
     devices. In that case, `eval_params` computes checksums only for the leaves that are

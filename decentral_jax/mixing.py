@@ -120,8 +120,8 @@ def mix(
         that all workers take part. If you pass `active`, the mixing matrix must be
         symmetric, its rows must sum to 1, and no entry may be negative. A worker with
         `active=False` must still call `dj.mix`. It still sends its messages, but marks
-        them so that the receivers ignore them. This worker's values never affect other
-        workers, even if they are NaN.
+        them so that the receivers ignore them. The values of an inactive worker never
+        affect other workers, even if they are NaN.
       wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". Arrays of a
         wider dtype are rounded to this dtype, except for complex arrays. If you pass
         `wire_dtype`, `topology.is_stable` must be True. Stable means that gossip
@@ -267,15 +267,16 @@ def accelerated_mix(
     The topology must be a fixed graph, not a schedule. Its mixing matrix must be
     symmetric, and `topology.spectral_gap` must be above 0. Plain gossip on the topology
     must also preserve the mean of the workers' trees, and never increase their variance
-    across workers. `topology.is_stable` says whether it does. It always does if no
-    weight is negative, and every row and every column of the matrix sums to 1.
+    across workers. `topology.is_stable` is True if both of these conditions hold. A
+    topology is always stable if no weight is negative, and every row and every column
+    of the matrix sums to 1.
 
     The arguments `tree`, `axis_name`, `active`, and `wire_dtype` mean the same as in
-    `dj.mix`. Each round usually sends as many bytes as one call of `dj.mix`. A
-    half-precision tree can take more bytes than in `dj.mix` if every entry of the
-    mixing matrix is :math:`1/n`, as in `dj.topology.complete(n)` for :math:`n` workers.
-    Each round is then an all-reduce of a float32 copy of the tree, unless you pass
-    `wire_dtype`.
+    `dj.mix`. Each round usually sends as many bytes as one call of `dj.mix`. The
+    exception is a mixing matrix whose entries are all :math:`1/n`, as in
+    `dj.topology.complete(n)` for :math:`n` workers. With this matrix, each round is an
+    all-reduce in at least float32, unless you pass `wire_dtype`. For a half-precision
+    tree, such a round can send more bytes than `dj.mix` does.
 
     Example:
       >>> import decentral_jax as dj, jax, jax.numpy as jnp

@@ -103,13 +103,13 @@ def def_sgd(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""DEF, detached error feedback: a variant of `dj.ef_sgd`.
+    r"""DEF: error feedback that computes gradients away from the shared model.
 
     Like `dj.ef_sgd`, but each worker computes its gradient as if part of its residual
     had already been applied to the model. The residual :math:`e_i` is what compression
     has left out so far. The gradient is computed at :math:`x - \lambda e_i`, where
-    :math:`x` is the shared model and :math:`\lambda` is `detach`. The algorithm is
-    called "detached" because it computes the gradient away from the shared model. See
+    :math:`x` is the shared model and :math:`\lambda` is `detach`. DEF stands for
+    "detached error feedback", because this point is detached from the shared model. See
     `dj.error_feedback`.
 
     With a `period` above 1, the workers take local steps between exchanges. An exchange
@@ -168,13 +168,13 @@ def def_a_sgd(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""DEF-A: `dj.def_sgd` with a different model for evaluation.
+    r"""DEF-A: error feedback whose model for evaluation includes the unsent updates.
 
     Trains like `dj.def_sgd`, but `dj.eval_params` returns a model that also includes
-    the updates that compression has held back. This model is
-    :math:`x - \frac1n \sum_i e_i`. Here, :math:`x` is the shared model, and the
-    residual :math:`e_i` is what worker :math:`i` has not sent yet. As with a gradient,
-    applying a residual means subtracting it. See `dj.error_feedback`.
+    the updates that compression has held back. Let :math:`x` be the shared model, and
+    :math:`e_i` the residual that worker :math:`i` has not sent yet. As with a gradient,
+    applying a residual means subtracting it. With :math:`n` workers, the model for
+    evaluation is therefore :math:`x - \frac1n \sum_i e_i`. See `dj.error_feedback`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -334,9 +334,9 @@ def sgd_ia(
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
       ratio: :math:`r`, the compression ratio to imitate, at least 1.
-      detach: A number in [0, 1] that says where the gradients are computed. With 0,
-        they are computed at the moving average :math:`x`, and with 1 at the parameters
-        :math:`z`. Other values give a point in between.
+      detach: A number in [0, 1] that selects the model at which the gradients are
+        computed. With 0, they are computed at the moving average :math:`x`, and with 1
+        at the parameters :math:`z`. Other values give a point in between.
       axis_name: Name of the JAX axis that runs over the workers, as in `jax.vmap`.
 
     References:
@@ -364,14 +364,14 @@ def cser(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    """CSER, SGD with error reset: the unsent part of an update stays on its worker.
+    """CSER: workers average part of each update, and apply the rest locally.
 
     The workers average a compressed part of their updates, and each worker applies the
     rest of its update only to its own model. The sum of a worker's unsent parts is
     called its error. Every `period` steps, the workers also exchange their compressed
     errors. Each worker then subtracts its own compressed error from its model, and adds
-    the mean of all compressed errors. This exchange is called a reset. See
-    `dj.error_reset`.
+    the mean of all compressed errors. This exchange is called a reset, and CSER stands
+    for "communication-efficient SGD with error reset". See `dj.error_reset`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -407,14 +407,14 @@ def ef21(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""EF21: workers send compressed changes of their gradients.
+    r"""EF21: workers estimate their gradients from compressed messages.
 
-    Each worker keeps an estimate of its gradient, built from its earlier messages, and
-    sends only a compressed correction to it. All workers step along the mean of the
-    estimates. The estimate :math:`h_i` is the sum of all messages that worker :math:`i`
-    has sent. The gradient :math:`g_i` itself is not sent. Each step first updates the
-    estimates: :math:`h_i \leftarrow h_i + C(g_i - h_i)`, where :math:`C` is the
-    compressor. It then updates the model that all :math:`n` workers share:
+    Each worker keeps an estimate of its gradient, and sends only the compressed
+    difference between the gradient and this estimate. All workers step along the mean
+    of the estimates. The estimate :math:`h_i` is the sum of all messages that worker
+    :math:`i` has sent. The gradient :math:`g_i` itself is not sent. Each step first
+    updates the estimates: :math:`h_i \leftarrow h_i + C(g_i - h_i)`, where :math:`C` is
+    the compressor. It then updates the model that all :math:`n` workers share:
     :math:`x \leftarrow x - \gamma \frac1n \sum_i h_i`, where :math:`\gamma` is the
     learning rate. See `dj.gradient_differences`.
 
@@ -456,7 +456,7 @@ def choco_sgd(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""CHOCO-SGD: gossip in which workers send compressed changes of their models.
+    r"""CHOCO-SGD: gossip with compressed messages in place of whole models.
 
     Each worker takes a gradient step, and moves toward estimates of its neighbors'
     models. It builds these estimates from compressed messages. Each message is the
@@ -523,10 +523,11 @@ def beer(
     with compressed messages. As in `dj.dsgt`, gossip averages both the models and the
     trackers. See `dj.compressed_tracking`.
 
-    As in `dj.choco_sgd`, gossip uses an approximate copy of each worker's model. BEER
-    also keeps such a copy of each tracker. In each step, a worker sends two compressed
-    differences: its model minus the model's copy, and its tracker minus the tracker's
-    copy. Each message is then added to the matching copy.
+    A worker's compressed messages add up to an approximate copy of its model. Gossip
+    uses these copies in place of the exact models, as in `dj.choco_sgd`. BEER also
+    keeps an approximate copy of each tracker. In each step, a worker sends two
+    compressed differences: its model minus the model's copy, and its tracker minus the
+    tracker's copy. Each message is then added to the matching copy.
 
     In the BEER paper, both copies are still zero in the first round of gossip. In
     `dj.beer`, the first round uses the compressed initial model as the model's copy,

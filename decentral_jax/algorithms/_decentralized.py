@@ -215,15 +215,16 @@ def detag(
     wire_dtype: jax.typing.DTypeLike | None = None,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""DeTAG: a variant of `dj.dsgt` for graphs on which gossip needs many rounds.
+    r"""DeTAG: gossip for graphs on which the models need many rounds to agree.
 
-    Like `dj.dsgt`, but one optimizer step uses several gradients per worker, and
-    equally many rounds of accelerated gossip. The argument `rounds`, written :math:`R`,
-    is the number of these gradients, and of these rounds. `dj.accelerated_mix` explains
-    accelerated gossip. An iteration is one call of `update`, and :math:`R` iterations
-    form a phase. The parameters change only in the last iteration of a phase. Gradients
-    act with a delay: the gradients from one phase change the parameters only at the end
-    of the next phase. See `dj.accelerated_tracking`.
+    Each worker steps along its estimate of the mean gradient, and gossips for several
+    rounds per optimizer step. This estimate is a tracker, as in `dj.dsgt`. The rounds
+    use accelerated gossip, which is gossip with momentum; see `dj.accelerated_mix`. Let
+    :math:`R` be the argument `rounds`. One optimizer step uses :math:`R` gradients per
+    worker, and :math:`R` rounds of gossip. An iteration is one call of `update`, and
+    :math:`R` iterations form a phase. The parameters change only in the last iteration
+    of a phase. Gradients act with a delay: the gradients from one phase change the
+    parameters only at the end of the next phase. See `dj.accelerated_tracking`.
 
     Lu and De Sa, cited below, prove a lower bound on the number of iterations that any
     gossip algorithm needs to reach a given accuracy in the worst case. They also prove
@@ -379,11 +380,12 @@ def qg_dsgdm(
     wire_dtype: jax.typing.DTypeLike | None = None,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""Decentralized SGD with quasi-global momentum, for workers with different data.
+    r"""Gossip SGD with a momentum that suits workers with different data.
 
     Like `dj.d_psgd`, but with a momentum that follows the movement of the worker's
     model instead of the worker's own gradients. This movement includes the effect of
-    gossip, so it also reflects the data of other workers.
+    gossip, so it also reflects the data of other workers. The momentum is therefore
+    called "quasi-global".
 
     Let :math:`X` hold the models, :math:`G` the gradients, and :math:`M` the momentum,
     one worker per row. A prime marks the value in the next step. Let :math:`W` be the
@@ -399,10 +401,10 @@ def qg_dsgdm(
       topology: A graph of workers from `dj.topology`. Its mixing matrix is :math:`W`.
       momentum: The weight :math:`\beta` of the momentum, in [0, 1). A worker steps
         along its gradient plus :math:`\beta` times its momentum.
-      factor: The weight of the model's latest movement in the new momentum, in [0, 1].
-        This movement is :math:`(X - X') / \gamma`. The old momentum gets the weight
-        `1 - factor`. The default is `1 - momentum`, as in the equation for :math:`M'`
-        above.
+      factor: How fast the momentum follows the model's movement, in [0, 1]. The new
+        momentum is `factor` times the movement :math:`(X - X') / \gamma`, plus
+        `1 - factor` times the old momentum. The default is `1 - momentum`, which gives
+        the equation for :math:`M'` above.
       nesterov: Whether each worker's gradient step uses Nesterov momentum.
       wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". The workers then
         round their arrays to this dtype before sending them.

@@ -486,7 +486,7 @@ def mtgc(
     hub_axis: str = "hub",
     worker_axis: str = "worker",
 ) -> Optimizer:
-    r"""MTGC, multi-timescale gradient correction: `dj.hl_sgd` for different data.
+    r"""MTGC: local SGD for groups of workers with different data.
 
     Like `dj.hl_sgd`, but each local step adds one correction for the drift of the
     worker and one for the drift of its hub. A hub is a group of workers. As in
@@ -494,12 +494,14 @@ def mtgc(
     workers average every `q * tau` steps. If the data differ, each worker's model
     drifts toward the optimum of that worker's data. Likewise, each hub's mean model
     drifts toward the optimum of that hub's data. The corrections are designed to
-    counter both drifts when the optimizer is SGD. See `dj.multi_level_correction`.
+    counter both drifts when the optimizer is SGD. MTGC stands for "multi-timescale
+    gradient correction". See `dj.multi_level_correction`.
 
-    Each average within a hub updates the workers' own corrections. These corrections
-    restart from 0 whenever all workers average together. Until they have built up
-    again, part of each worker's drift remains. With `q=1`, every average includes all
-    workers, so a worker's own correction stays 0, and has no effect.
+    The correction for a worker's drift is updated whenever the workers of its hub
+    average their models. This correction restarts from 0 whenever the workers of all
+    hubs average together. Until the correction has built up again, part of the worker's
+    drift remains. With `q=1`, every average includes all hubs, so the correction for a
+    worker's drift stays 0, and has no effect.
 
     The corrections are computed from earlier steps, so their size scales with the
     learning rate of those steps. If the learning rate changes much between two

@@ -62,27 +62,28 @@ def send_less(
     1. Each worker multiplies its own gradient by the latest :math:`\rho`, and passes
        the result to `optimizer`. The purpose is to keep the local steps stable on one
        worker's small batch, as explained below.
-    2. Every :math:`H` steps, the workers average their changes. They send the changes
-       through `dj.error_feedback`, with the compressor
-       `bidirectional(block_quantize(2))`. This compressor sends 2.125 bits per
-       parameter instead of 32, which is 15.06 times fewer. The remaining saving comes
-       from the period, which is :math:`H = \lceil \text{ratio} / 15.06 \rceil`. For
-       parameters in half precision, 7.53 replaces 15.06.
+    2. The workers average their changes once per period. The period is :math:`H` steps
+       long, and depends on `ratio`. The workers send the changes through
+       `dj.error_feedback`, with the compressor `bidirectional(block_quantize(2))`. This
+       compressor sends 2.125 bits per parameter instead of 32, which is 15.06 times
+       fewer. The remaining saving comes from the period, which is
+       :math:`H = \lceil \text{ratio} / 15.06 \rceil`. For parameters in half precision,
+       7.53 replaces 15.06.
     3. The outer step applies `dj.adaptive_momentum` to the mean change. Over many
        exchanges, this momentum enlarges the mean change by a factor of up to about
-       :math:`1 / \rho`. In each parameter array, part of the mean change points along
-       the parameters themselves, and so only rescales them. The momentum does not
-       enlarge this part. The updates from weight decay point almost in that direction,
-       so they are hardly enlarged. In each exchange, the momentum decays by the factor
-       :math:`\max(0.9, 1 - H / 120)`.
+       :math:`1 / \rho`. Think of each parameter array as a vector. One component of the
+       mean change is parallel to this vector, and only scales the array up or down. The
+       momentum does not enlarge this component. The updates from weight decay are
+       almost parallel to the parameters, so these updates are hardly enlarged. In each
+       exchange, the momentum decays by the factor :math:`\max(0.9, 1 - H / 120)`.
 
     Your learning rate was tuned for the combined batch of all workers. On the smaller
     batch of one worker, SGD could become unstable at that rate. Multiplying the
     gradient by :math:`\rho` shortens the steps of SGD. Adam and Muon divide a gradient
     by its magnitude, so a steady factor :math:`\rho` hardly affects them. However, the
     small batch itself slows them down. Its gradients are noisier and thus larger, so
-    Adam and Muon divide by a larger number. With all three optimizers, a local step
-    thus tends to make less progress than a step on the combined batch. The outer
+    Adam and Muon divide by a larger number. Whether you use SGD, Adam, or Muon, a local
+    step tends to make less progress than a step on the combined batch. The outer
     momentum serves to make up for this slowdown.
 
     With different data, the models drift apart, each toward the optimum of its worker's

@@ -105,10 +105,11 @@ class Compressor(Protocol):
           arrays in `own` and `mean` must have the same shapes as those in `leaves`. The
           dtypes of `mean` must also match those of `leaves`, but the dtypes of `own`
           may be wider. To average half-precision arrays, you can call
-          `Exchange.rounded_mean`. It returns the rounded mean, and a correction, which
-          is this worker's share of the difference between the rounded mean and the
-          exact mean. Add this correction to `own` in float32, so that error feedback
-          makes up for the rounding later.
+          `Exchange.rounded_mean`. That method returns the rounded mean and a
+          correction. The mean of all workers' corrections equals the rounded mean minus
+          the exact mean. Add the correction to `own` in float32 before you return
+          `own`. The residual `leaves - own` then includes the rounding error, so a
+          later exchange makes up for this error.
         """
         raise NotImplementedError
 

@@ -163,15 +163,16 @@ def bidirectional(codec: Codec, back: Codec | None = None) -> Bidirectional:
     `bidirectional`, each worker sends its whole compressed update to each of the
     :math:`n - 1` other workers.
 
-    If you pass this compressor to `dj.error_feedback`, later exchanges make up for the
-    errors of both codecs, :math:`C` and :math:`C'`.
+    If you pass the result of `bidirectional` to `dj.error_feedback`, later exchanges
+    make up for the errors of both codecs, :math:`C` and :math:`C'`.
 
     Leaves smaller than :math:`n` times 16 KiB are concatenated before they are divided
-    into parts. With a codec such as `sign`, several leaves can then share one scale,
-    and `sign` decodes every entry as plus or minus that scale. A leaf of zeros, such as
-    the update of a frozen parameter, could thus arrive with nonzero values. To prevent
-    this, each worker sends one extra bit per small leaf, which says whether the leaf is
-    all zeros. A leaf that is zero on all workers thus stays zero.
+    into parts. Several leaves can therefore be compressed as one array. The codec
+    `sign`, for example, sends one magnitude for this whole array, and decodes every
+    entry as plus or minus that magnitude. A leaf of zeros, such as the update of a
+    frozen parameter, could thus arrive with nonzero values. To prevent this, each
+    worker sends one extra bit per small leaf, which says whether the leaf is all zeros.
+    A leaf that is zero on all workers thus stays zero.
 
     Args:
       codec: :math:`C`, the codec for the updates, such as `chunked_top_k` or `sign`. Do

@@ -57,7 +57,7 @@ class BlockQuantize(Codec):
     def decompress(
         self, key: jax.Array | None, payload: PyTree, like: Like
     ) -> jax.Array:
-        """Rebuilds the array from the signs and the magnitudes in `payload`."""
+        """Rebuilds the array from the packed bits and mean magnitudes in `payload`."""
         planes, magnitudes = payload
         size = math.prod(like.shape)
         codes = self._in_blocks(unpack(planes, (size,)))

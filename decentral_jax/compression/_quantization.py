@@ -180,8 +180,8 @@ def quantize(bits: int, *, stochastic: bool = True) -> Quantize:
     """Constructs a `Codec` that rounds each entry to one of `2**bits` levels.
 
     The scale of a leaf is the largest magnitude of its entries. The levels are evenly
-    spaced from minus the scale to plus the scale. A worker sends the scale once per
-    leaf, and for each entry, the index of its level.
+    spaced from minus the scale to plus the scale. A worker sends one scale per leaf and
+    one level index per entry.
 
     With `stochastic=True`, each entry is rounded up or down at random, so that the
     result is correct on average. With `stochastic=False`, each entry is rounded to the

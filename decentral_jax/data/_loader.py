@@ -162,8 +162,8 @@ class Loader(Iterator[PyTree]):
         """Continues at a position from `get_state`, which may be from an earlier run.
 
         This loader must have the same data and seed as the loader that returned the
-        position. If the workers are the same as before, in their number and their
-        groups, `batch_size` and `shards` must be the same, too.
+        position. You may change `batch_size` or `shards` only if the number of workers
+        or their division into groups has changed.
 
         If the number of workers has changed, the shards are different, so the loader
         cannot continue the earlier order of examples. It logs a warning, and continues
@@ -272,13 +272,14 @@ def _as_shards(shards: Sequence[Any], n: int, num_examples: int) -> list[np.ndar
 
 
 def split(data: PyTree, workers: Workers) -> tuple[PyTree, np.ndarray]:
-    """Divides examples among the workers, and returns a weight for each example.
+    """Divides examples into equally large parts, one for each worker.
 
     Use it for test data: each of n workers then evaluates only an n-th of the set.
     Worker i gets the examples i, i + n, and so on. If the number of examples is not a
     multiple of n, some workers are one example short. Each of these workers gets a copy
-    of the first example as padding. The padding has the weight 0, so that each example
-    counts only once in a weighted mean.
+    of the first example as padding. To let you leave the padding out of your metrics,
+    `split` also returns a weight for each example. The padding has the weight 0, so
+    that each example counts only once in a weighted mean.
 
     Args:
       data: A pytree of NumPy arrays `[examples, ...]`.

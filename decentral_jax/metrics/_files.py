@@ -42,7 +42,11 @@ class Logger(Protocol):
     """
 
     def log(self, step: int, metrics: Mapping[str, float]) -> None:
-        """Writes a dictionary of metrics, such as one from `summarize`, for a step."""
+        """Writes the metrics of one step.
+
+        `metrics` maps names to numbers, as in `{"loss": 0.5}`. To get such a dictionary
+        from the workers' metrics, call `dj.metrics.summarize`.
+        """
 
     def close(self) -> None:
         """Finishes writing, and releases what the logger holds, such as a file."""

@@ -209,10 +209,10 @@ def plan(
     - With none of these arguments, the plan compares the time per step of seven
       preselected algorithms, such as the all-reduce and local SGD.
 
-    In the last two cases, the plan does not consider how well the algorithms would
-    train your model. In all three cases, the plan leaves out unsuitable algorithms,
-    such as those that do not accept your parameters. If you pass `num_steps`, it also
-    leaves out algorithms that would make too few exchanges in a run of that length.
+    Unless you describe your run, the plan does not consider how well the algorithms
+    would train your model. Every plan leaves out unsuitable algorithms, such as those
+    that do not accept your parameters. If you pass `num_steps`, the plan also leaves
+    out algorithms that would make too few exchanges in a run of that length.
     `Plan.left_out` names these algorithms, and says why they were left out.
 
     Args:

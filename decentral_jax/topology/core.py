@@ -141,8 +141,8 @@ class Topology:
         Suppose that no weight is negative, and that every row and every column sums to
         one. Then a smaller number means that the workers agree sooner. For example, 0.8
         means that, in the long run, each round brings the workers' values about 20%
-        closer to their mean. That is the slowest case: from some initial values, the
-        workers agree sooner.
+        closer to their mean. This rate holds for the worst starting values. With other
+        starting values, the workers may agree sooner.
         """
         if self.num_workers == 1:
             return 0.0
@@ -355,9 +355,10 @@ class TopologySchedule:
 
     @functools.cached_property
     def second_eigenvalue(self) -> float:
-        r"""The factor per round by which gossip shrinks the workers' differences.
+        r"""The fraction of the workers' differences left after an average round.
 
-        A smaller factor means that the workers agree sooner.
+        This fraction is a factor per round of gossip, for the worst starting values. A
+        smaller factor means that the workers agree sooner.
 
         Suppose that this schedule cycles through :math:`P` mixing matrices
         :math:`W_1, \dots, W_P` that are doubly stochastic: no weight is negative, and

@@ -88,7 +88,7 @@ def random_matching(n: int, rounds: int = 16, *, seed: int = 0) -> TopologySched
 
 
 def base_graph(n: int, k: int) -> TopologySchedule:
-    """Returns a schedule of graphs that averages the values of `n` workers exactly.
+    """Returns a schedule of graphs after which all `n` workers hold the exact mean.
 
     The gossip rounds use the graphs in turn. Each worker has at most `k` neighbors per
     round. After one period, every worker has the exact mean of all workers' values, for
@@ -131,8 +131,8 @@ def schedule(topologies: Sequence[Topology]) -> TopologySchedule:
 
     Round `t` uses `topologies[t % len(topologies)]`. The edges of all rounds, taken
     together, must connect all workers. The graph of a single round may be disconnected.
-    `from_matrix` rejects a disconnected graph, so create such a graph with
-    `Topology(matrix)`.
+    Create a disconnected graph from its mixing matrix with `Topology(matrix)`. The
+    usual function for your own matrices, `from_matrix`, rejects disconnected graphs.
 
     Example:
       >>> import decentral_jax as dj
