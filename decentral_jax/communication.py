@@ -41,8 +41,9 @@ class Collective:
     """The traffic of all collectives of one kind over one axis.
 
     A collective is an operation in which workers communicate, such as `jax.lax.psum`.
-    The *measured function* is the one that you passed to `dj.communication_cost`, or
-    the `update` of the algorithm that you passed to `dj.communication_costs`.
+    The attributes describe one call of the *measured function*. That function is the
+    one that you passed to `dj.communication_cost`, or the `update` of the algorithm
+    that you passed to `dj.communication_costs`.
 
     Attributes:
       kind: "ppermute", "all-reduce", "all-gather", "all-to-all", or "reduce-scatter".
@@ -173,7 +174,8 @@ def communication_cost(
     such arrays is twice the count. To compute a mean without this doubling, give each
     worker its own device, and call `dj.average(x, wire_dtype="bfloat16")`. That call
     sends the bits of the values as 16-bit integers. If several workers share a device,
-    the device adds up their arrays, and sends that sum in float32 instead.
+    `dj.average` adds up their arrays on that device, and sends the sum in float32
+    despite `wire_dtype`.
 
     Args:
       fn: The function to measure. It can be a function that `dj.Workers.spmd` returned,

@@ -39,8 +39,9 @@ def eval_params(
     `optax.partition`. Leaves that a mask excludes from the algorithm are averaged
     directly from `params`. In the algorithm's state, optax puts an `optax.MaskedNode`
     in place of each excluded leaf. `eval_params` finds the excluded leaves by these
-    markers. If you mask an algorithm of your own, give its state a field that can hold
-    the markers: a tree with the structure of the parameters, such as a momentum.
+    markers. The markers appear only in trees that have the structure of the parameters,
+    such as a momentum. If you mask an algorithm of your own, its state must therefore
+    contain such a tree.
 
     The mean includes leaves that the workers never exchange during training, such as a
     layer that each worker trains alone. Integer leaves are returned unchanged.
@@ -50,8 +51,8 @@ def eval_params(
     found to be equal is returned unchanged, because averaging it could introduce a
     rounding error. If such a leaf has 1 MiB or more, the workers do not send it at all.
     `dj.communication_cost` does not show this saving, because it cannot see the values
-    of the leaves. If you compute a separate mean for each group of workers (see
-    `axis_name`), the workers may send even the equal leaves.
+    of the leaves. If `axis_name` names only some of the worker axes, each group of
+    workers gets its own mean. In that case, the workers may send even the equal leaves.
 
     If each worker has several devices, a checksum needs extra communication among these
     devices. In that case, `eval_params` computes checksums only for the leaves that are
@@ -68,8 +69,8 @@ def eval_params(
         parameters: with some algorithms, `eval_params` would ignore it, and use a model
         stored in `opt_state`. To get the mean of the workers' moving averages, call
         `dj.average`.
-      axis_name: Name of the worker axis. If the workers are divided into groups, they
-        have several such axes, and `workers.axis_name` names them all. To get a
+      axis_name: Name of the worker axis. If the workers are divided into groups, there
+        are several worker axes, and `workers.axis_name` holds all their names. To get a
         separate mean for each group, pass only the axis that runs over one group's
         workers. For `Workers({"hub": 2, "worker": 8})`, that axis is "worker".
 

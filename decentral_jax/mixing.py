@@ -264,10 +264,11 @@ def accelerated_mix(
     accelerated gossip. In the first rounds, however, accelerated gossip can be slower
     than plain gossip, and can even move the trees away from their mean.
 
-    The topology must be a fixed graph, not a schedule. Its mixing matrix must be
-    symmetric, and `topology.spectral_gap` must be above 0. Plain gossip on the topology
-    must also preserve the mean of the workers' trees, and never increase their variance
-    across workers. `topology.is_stable` is True if both of these conditions hold. A
+    The topology must be one fixed graph, not a `TopologySchedule`, which changes
+    between rounds. Its mixing matrix must be symmetric, and `topology.spectral_gap`
+    must be above 0. Plain gossip on the topology must also preserve the mean of the
+    workers' trees, and never increase their variance across workers.
+    `topology.is_stable` checks this requirement on the mean and the variance. A
     topology is always stable if no weight is negative, and every row and every column
     of the matrix sums to 1.
 
@@ -313,10 +314,10 @@ def average_by_factors(
 
     .. math:: x \leftarrow F_m \cdots F_1 x, \qquad (F_m \cdots F_1)_{ij} = 1/n
 
-    The topology must be a fixed graph, not a schedule. Every worker must be able to
-    reach every other worker along edges that carry messages in both directions.
-    Half-precision arrays are sent as float32, because some of the matrices amplify
-    rounding errors.
+    The topology must be one fixed graph, not a `TopologySchedule`, which changes
+    between rounds. Every worker must be able to reach every other worker along edges
+    that carry messages in both directions. Half-precision arrays are sent as float32,
+    because some of the matrices amplify rounding errors.
 
     Example:
       >>> import decentral_jax as dj, jax, jax.numpy as jnp

@@ -107,14 +107,14 @@ class Checkpoints:
 
     - It keeps the latest `keep` complete checkpoints of the current run, at most one
       per step. It deletes the run's other checkpoints.
-    - It deletes an unfinished checkpoint of another run only if `restore` or `save` has
-      logged a warning about that checkpoint. `restore` warns about the unfinished
-      checkpoints that it skips while searching for the latest complete one. `save`
-      warns about unfinished checkpoints whose step is later than the step being saved.
-      The cleanup never deletes a checkpoint, of any run, whose step is later than the
-      step just saved.
-    - Whenever it deletes a checkpoint, it also finishes any earlier deletion that was
-      interrupted.
+    - It also deletes the unfinished checkpoints of other runs, but only those that
+      `restore` or `save` has reported in a warning. `restore` warns about the
+      unfinished checkpoints that it skips while searching for the latest complete one.
+      `save` warns about unfinished checkpoints whose step is later than the step being
+      saved. The cleanup never deletes a checkpoint, of any run, whose step is later
+      than the step just saved.
+    - A crash can leave a checkpoint half deleted. The cleanup removes the remains the
+      next time that it deletes a checkpoint.
 
     Everything else in the folder stays, including the complete checkpoints of other
     runs.
@@ -307,13 +307,13 @@ class Checkpoints:
             or `(model, optimizer)`. With several optimizers, return a list of such
             pairs. The function must only pick subtrees, as
             `lambda s: (s["weights"], s["opt"])` does, because it receives placeholders
-            instead of the arrays. With one optimizer, you can usually omit `parts`.
-            `restore` recognizes the calls `restore(params, opt_state, ...)` and
-            `restore(model, optimizer, ...)`, and a single train state with the fields
-            `params` and `opt_state`. In these calls, `params` may be a dictionary of
-            Flax variables such as `{"params": ..., "batch_stats": ...}`. `restore` also
-            recognizes a dictionary or object that holds both an nnx optimizer and an
-            nnx model. The model's key or attribute should be named `model`.
+            instead of the arrays. With one optimizer, you can usually omit `parts`. The
+            calls `restore(params, opt_state, ...)` and `restore(model, optimizer, ...)`
+            do not need it. Neither does a single train state with the fields `params`
+            and `opt_state`. The parameters may be a dictionary of Flax variables such
+            as `{"params": ..., "batch_stats": ...}`. You can also omit `parts` for a
+            dictionary or object that holds both an nnx optimizer and an nnx model. The
+            model's key or attribute should be named `model`.
           integers: A function `(path, old)` that gives the new workers their integer
             arrays when the workers have changed. It is called for an array that
             differed between the old workers, such as a count of tokens. `path` is a

@@ -162,8 +162,9 @@ class Loader(Iterator[PyTree]):
         """Continues at a position from `get_state`, which may be from an earlier run.
 
         This loader must have the same data and seed as the loader that returned the
-        position. You may change `batch_size` or `shards` only if the number of workers
-        or their division into groups has changed.
+        position. Keep `batch_size` and `shards` the same, too. These two arguments may
+        differ only if you have also changed the number of workers, or their division
+        into groups.
 
         If the number of workers has changed, the shards are different, so the loader
         cannot continue the earlier order of examples. It logs a warning, and continues

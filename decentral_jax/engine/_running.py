@@ -118,7 +118,8 @@ def run(
         not exchange data between workers either, which rules out algorithms such as
         `dj.send_less`. `run` passes each gradient's staleness to the optimizer's
         `update` as the keyword argument `staleness`, which `dj.scale_by_staleness`
-        reads. With `has_aux=True`, it also passes the loss as `value`.
+        reads. If `gradient` also returns the loss (see `has_aux`), `run` passes that
+        loss to `update` as the keyword argument `value`.
       num_gradients: Total number of gradients that the master applies.
       num_workers: Number of workers.
       has_aux: Pass True if `gradient` returns `((loss, metrics), grads)`, as

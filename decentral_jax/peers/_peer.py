@@ -115,12 +115,12 @@ class Peer:
         or `timeout` expires. With None, the peer does not wait for new models. From
         each connected neighbor, it uses the latest model that has arrived.
       timeout: Seconds to wait for a neighbor that is connected, but sends no model. A
-        slow transfer does not cause a timeout, as long as data keeps arriving. The peer
-        also allows a neighbor at least as much time as its own step took. For example,
-        after a step of 30 seconds, it waits up to 30 seconds, even with `timeout=10`.
-        With `outer`, all local steps since the previous exchange count as one step
-        here. After a timeout, the peer takes its steps without waiting for that
-        neighbor, until it hears from the neighbor again.
+        slow transfer does not cause a timeout, as long as data keeps arriving. If this
+        peer's current step took longer than `timeout`, the step's duration replaces
+        `timeout`. For example, after a step of 30 seconds, the peer waits up to 30
+        seconds, even with `timeout=10`. With `outer`, all local steps since the
+        previous exchange count as one step here. After a timeout, the peer takes its
+        steps without waiting for that neighbor, until it hears from the neighbor again.
       meet: Maximum number of seconds that the constructor waits for all neighbors to
         connect.
       record: Folder in which the peer logs which neighbors' models it has used in each
@@ -320,11 +320,12 @@ class Peer:
         weights. If you passed `record` to `Peer`, `weight` must be 1.
 
         Raises:
-          RuntimeError: If `python -m decentral_jax.launch` has restarted this peer, but
-            the peer has found no model to copy, and another peer has already finished.
-            A restarted peer normally copies the model of a neighbor that is still
-            training. If you have a checkpoint, you can avoid the error: set `Peer.step`
-            to the saved step before this call, and pass the saved model as `params`.
+          RuntimeError: If `python -m decentral_jax.launch` has restarted this peer too
+            late. A restarted peer normally copies the model of a neighbor that is still
+            training. The restart is too late if no such neighbor answers, and another
+            peer has already finished. If you have a checkpoint, you can avoid the
+            error: set `Peer.step` to the saved step before this call, and pass the
+            saved model as `params`.
         """
         weight = float(check_interval("weight", weight, 0, 2.0**63, "neither"))
         if weight != 1 and self._record is not None:
@@ -634,9 +635,9 @@ class Pending:
         time that you set with `Peer(timeout=...)`.
 
         If you passed `outer` to `Peer`, the result is the model after the outer step.
-        If the neighbors have continued without this peer, it may have to catch up. The
-        result is then a copy of a neighbor's model, with or without `outer`. Calling
-        this method again returns the same result.
+        With or without `outer`, a peer that has fallen behind its neighbors may get a
+        copy of a neighbor's model as the result. Calling this method again returns the
+        same result.
         """
         if self._finish is not None:
             self._result = self._finish(timeout)

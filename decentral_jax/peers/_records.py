@@ -51,12 +51,12 @@ class Heard(_Fields):
         copied model. Without an outer optimizer, the peer still adds the current step's
         update to the copy. With an outer optimizer, copying the model takes the place
         of the training step, so `joined` is True as well.
-      processes: Numbers that tell apart two models with the same peer index and step
-        number. A peer may repeat a step number after it restarts or copies a neighbor's
-        model. Each peer therefore draws a random ID whenever it starts. The peer also
-        changes its ID whenever copying a model makes it repeat a step number.
-        `processes` maps the index of this peer, and of each neighbor in `steps`, to
-        that peer's ID.
+      processes: Maps a peer's index to the random ID of its process. There is one entry
+        for this peer, and one for each neighbor in `steps`. A peer may repeat a step
+        number after it restarts or copies a neighbor's model. The ID tells apart two
+        models that a peer sent with the same step number. Each peer draws a new ID
+        whenever it starts. The peer also changes its ID whenever copying a model makes
+        it repeat a step number.
     """
 
     __slots__ = ()

@@ -97,9 +97,9 @@ def replay(
     One step of a slow peer can span several rounds. The worker that replays this peer
     computes gradients in each of these rounds. Without `outer`, the worker uses only
     the gradients from the last of these rounds. With `outer`, one step of the trace
-    consists of the peer's local steps, followed by a wait for the neighbors' models.
-    The worker therefore uses only the gradients from the round in which the step
-    begins.
+    consists of `period` local steps, followed by a wait for the neighbors' models. The
+    local steps all fall in the round in which the step begins. Any later rounds are
+    spent waiting, so the worker ignores their gradients.
 
     If a peer restarted and copied a neighbor's model, its worker copies that model too,
     and initializes its optimizer state again. After the last round of the trace, the

@@ -47,10 +47,11 @@ class Trace:
     Which models a peer uses depends on timing, so `replay` needs a trace to repeat the
     run. The trace sorts the steps of all peers into groups, called *rounds*. These are
     not the rounds of gossip, in which every peer takes part. In a round, each peer
-    finishes at most one step. A step belongs to the round in which it finishes, so a
-    slow peer may finish no step for several rounds. No step needs the result of another
-    step of the same round. A replay can therefore compute all steps of a round at the
-    same time.
+    finishes at most one step. Each step goes into the first possible round in which all
+    the models that it used are available. A peer may thus finish no step for several
+    rounds, while its neighbors compute those models. No step needs the result of
+    another step of the same round. A replay can therefore compute all steps of a round
+    at the same time.
 
     In the shapes below, K is the number of rounds, and n is the number of peers.
 

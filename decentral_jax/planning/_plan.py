@@ -114,14 +114,15 @@ class Plan(Sequence[PlannedStep]):
         account.
       left_out: Pairs `(name, reason)` for the algorithms that the plan considered, but
         left out. An algorithm may reject your optimizer or your parameters, for example
-        because a leaf is too large. It may also need similar data on all workers, or a
-        longer run.
+        because a leaf is too large. An algorithm is also left out if your run is too
+        short for it. With `different_data=True`, algorithms that need similar data are
+        left out too.
       note: A reminder that the advice assumes similar data on all workers. It is empty
         if you passed `different_data=True`.
       advice: Predictions for the all-reduce, and for `dj.send_less` with `ratio` set to
         30, 200, and 1000, in this order. A ratio of 30 means about 30 times fewer bytes
-        than the all-reduce sends. A ratio that does not suit your run is listed in
-        `left_out` instead.
+        than the all-reduce sends. If a ratio cannot be used, for example because your
+        run is too short, it appears in `left_out` instead.
       call: Python code that constructs the advised algorithm. The plan chooses among
         the entries of `advice`. It never chooses the ratio 1000, which raises the loss
         too much. With `different_data=True`, it does not choose the ratio 200 either.

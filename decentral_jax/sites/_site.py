@@ -42,10 +42,9 @@ class Site:
     By default, this exchange of changes runs in the background, while the site keeps
     training. Suppose that the site's steps during the exchange add `d` to its
     parameters. When the exchange ends, the site continues from the new common model
-    plus `d / 2`. The site adds only half of `d` because training tends to keep its
-    direction from one round to the next. The exchanged changes have therefore usually
-    moved the common model part of the way along `d` already. Adding all of `d` could
-    overshoot.
+    plus `d / 2`. Adding all of `d` could overshoot, because the new common model
+    usually includes part of `d` already. The exchanged changes come from the steps just
+    before `d`, and tend to point in a similar direction.
 
     Sites may start, leave, and crash at any time, even all at once, because the state
     of the run is kept in the bucket or folder. The first site that finishes uploading

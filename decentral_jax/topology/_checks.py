@@ -21,8 +21,8 @@ def check_topology(
         Every row and every column of the mixing matrix must sum to one. Some matrices
         with negative weights pass this check.
       nonnegative: Whether to require that no weight is negative, and that every row and
-        every column sums to one. A matrix that passes this check also passes the looser
-        check of `doubly_stochastic`.
+        every column sums to one. This option is stricter than the option
+        `doubly_stochastic`, which allows some negative weights.
       symmetric: Whether to require a matrix that equals its transpose.
       static: Whether to reject a `TopologySchedule`.
       connected: Whether to require that the value of each worker can reach all other

@@ -99,8 +99,9 @@ class Topology:
         The values are what the workers average, such as their models. A topology is
         stable if each row and each column of the mixing matrix sums to one, and the
         largest singular value of that matrix is at most 1. If no weight is negative,
-        the first condition implies the second. Some matrices with negative weights are
-        stable, too; `dj.topology.fastest_mixing` can return such a matrix.
+        rows and columns that sum to one are enough for stability. Some matrices with
+        negative weights are stable, too; `dj.topology.fastest_mixing` can return such a
+        matrix.
         """
         if self.is_doubly_stochastic:
             return True
@@ -355,10 +356,11 @@ class TopologySchedule:
 
     @functools.cached_property
     def second_eigenvalue(self) -> float:
-        r"""The fraction of the workers' differences left after an average round.
+        r"""The factor by which gossip shrinks the distance from the mean, per round.
 
-        This fraction is a factor per round of gossip, for the worst starting values. A
-        smaller factor means that the workers agree sooner.
+        For example, 0.8 means that each round brings the workers' values about 20%
+        closer to their mean. This rate is an average over the rounds of a period, for
+        the worst starting values. A smaller factor means that the workers agree sooner.
 
         Suppose that this schedule cycles through :math:`P` mixing matrices
         :math:`W_1, \dots, W_P` that are doubly stochastic: no weight is negative, and
@@ -395,8 +397,8 @@ class TopologySchedule:
     def spectral_gap(self) -> float:
         """The spectral gap, which is one minus `second_eigenvalue`.
 
-        It describes an average round, not a whole period, so you can compare it with
-        the gap of a static topology.
+        The gap is given per round, not per period, so you can compare it with the gap
+        of a static topology.
         """
         return 1.0 - self.second_eigenvalue
 

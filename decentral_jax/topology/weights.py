@@ -49,8 +49,8 @@ def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topol
     Control Letters 2004.
 
     Args:
-      topology: A static, symmetric, connected topology. The function uses its edges,
-        and replaces their weights.
+      topology: One fixed, connected graph whose mixing matrix is symmetric. The
+        function uses its edges, and replaces their weights.
       min_eigenvalue: :math:`m`, a lower bound on the eigenvalues of :math:`W`. The
         bound must be in [-1, 1).
 

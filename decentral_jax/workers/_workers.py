@@ -129,7 +129,8 @@ class Workers:
         `python -m decentral_jax.launch --processes N` has started. It is skipped if you
         pass `devices` or a mesh.
       TimeoutError: If another process does not create its workers within the timeout of
-        `dj.initialize`. This is not checked if you pass `devices` or a mesh.
+        `dj.initialize`. If you pass `devices` or a mesh, `Workers` does not wait for
+        the other processes.
 
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp
@@ -412,9 +413,9 @@ class Workers:
         equally on all workers. For example, `fn` must not skip the increment when the
         worker's own gradient is NaN, because the workers' counters could then differ.
         `spmd` treats every integer or Boolean scalar in the arguments of `fn` as a step
-        counter, so the check allows such a scalar to decide whether a collective runs.
-        `spmd` does not check that such a scalar is equal on all workers. If the scalar
-        decides whether a collective runs, you must give all workers the same value.
+        counter. If such a scalar decides whether a collective runs, `spmd` raises no
+        error. You must give that scalar the same value on all workers, because `spmd`
+        does not compare the values.
 
         If you pass Flax nnx objects as arguments, `fn` receives copies of them.
         `in_place` decides which changes to these copies are written back to your
@@ -541,8 +542,8 @@ class Workers:
             between the workers.
           TimeoutError: If the returned function is about to compile a program, and
             another process does not reach the same call within the timeout of
-            `dj.initialize`. If the program is already compiled, the same timeout
-            terminates the job instead, so you cannot catch it.
+            `dj.initialize`. If a process is that late for a program that is already
+            compiled, the job ends without an exception that you could catch.
 
         Example:
           >>> import decentral_jax as dj, jax.numpy as jnp
