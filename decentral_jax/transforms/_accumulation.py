@@ -130,8 +130,8 @@ def accumulate(
     `dj.accumulate`, as in `optax.chain(dj.d_grab(...), dj.accumulate(...))`.
 
     Raises:
-      ValueError: If the optimizer contains `dj.storm` or a transformation that orders
-        examples.
+      ValueError: If the optimizer contains `dj.storm`, or if it contains a
+        transformation that orders examples, such as `dj.d_grab`.
       ValueError: If gradients and parameters differ in shape.
       ValueError: If `update` gets both `weight` and `worker_weight`.
 

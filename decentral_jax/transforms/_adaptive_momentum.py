@@ -53,11 +53,11 @@ def adaptive_momentum(
     :math:`\rho` says how similar the changes are. Without compression, it is about
     :math:`1/n` if the changes are independent noise, and 1 if they are equal. This
     transformation measures :math:`\rho` with `dj.measure_agreement`, and clips it to
-    :math:`[1/n, 1]`. At each exchange, this transformation computes an amount by which
-    to enlarge the mean change. The lower the agreement, the larger this amount. The
-    momentum :math:`m` is a moving average of these amounts. It starts at 0, and is
-    added to the mean change. The argument `momentum` sets the decay rate :math:`\beta`
-    of this moving average. Each exchange computes
+    :math:`[1/n, 1]`. At each exchange, this transformation computes an extra update
+    that enlarges the mean change. The lower the agreement, the larger the extra update.
+    The momentum :math:`m` is a moving average of these extra updates. The momentum
+    starts at 0, and is added to the mean change. The argument `momentum` sets the decay
+    rate :math:`\beta` of this moving average. Each exchange computes
 
     .. math::
        m \leftarrow \beta m + (1 - \beta) \Bigl(\frac1\rho - 1\Bigr) \bar d_\perp,
@@ -78,9 +78,9 @@ def adaptive_momentum(
     the same for many exchanges. The momentum then builds up, and the orthogonal part of
     the returned update grows toward :math:`\bar d_\perp / \rho`. The growth is slow on
     purpose, to avoid overshooting. Along some directions, the local steps may already
-    have reached the lowest loss. A change that is multiplied by :math:`1 / \rho` at
-    once would carry the model past that point. If :math:`\rho` is always 1, the
-    momentum stays 0, and the result is just :math:`\bar d`.
+    have reached the lowest loss. Applying the full factor :math:`1 / \rho` immediately
+    would carry the model past the minimum along those directions. If :math:`\rho` is
+    always 1, the momentum stays 0, and the result is just :math:`\bar d`.
 
     Pass this transformation to `dj.average_parameters` as that function's argument
     `exchange`, and leave its argument `outer` unset. Each worker stores the momentum,

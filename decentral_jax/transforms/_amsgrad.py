@@ -66,10 +66,11 @@ def amsgrad(
     An example is
     `functools.partial(optax.projections.projection_box, lower=-1, upper=1)`. Use only
     projections that limit each entry separately, as this one does. AMSGrad gives each
-    entry its own step size. A projection that couples the entries, such as one onto a
-    ball or a simplex, would have to take these step sizes into account. But
-    `projection` receives only the parameters. With such a projection, training can
-    therefore converge to a point other than the optimum.
+    entry its own step size. For a set that couples the entries, such as a ball or a
+    simplex, the nearest point depends on how each entry is weighted in the distance.
+    AMSGrad needs weights that match its step sizes, but `projection` receives only the
+    parameters. With such a set, training can therefore converge to a point other than
+    the optimum.
 
     Raises:
       ValueError: If a numeric argument is out of range.

@@ -47,9 +47,9 @@ class AsynchronousState(NamedTuple):
 
     All fields except `waits_for` are equal on all workers. Below, x_j is the master's
     model after j ticks. The fields `recent` and `waits_for` are needed only if the
-    `trace` of `dj.asynchronous` has artificial delays. With artificial delays, a
-    worker's next gradient need not use the model that the master held right after that
-    worker's last delivery.
+    `trace` of `dj.asynchronous` has artificial delays. Normally, a worker computes its
+    next gradient at the model that the master held right after the worker's last
+    delivery. With artificial delays, the worker may use an older or a newer model.
     """
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number k of ticks so far
@@ -102,14 +102,16 @@ def asynchronous(
     A worker's parameters are the iterate that it has last received from the master.
     Usually, the worker that has just delivered a gradient receives the newest iterate
     :math:`x_{k+1}`, and the other workers keep their parameters. A gradient's staleness
-    thus usually follows from when its worker last delivered. Some traces, such as those
-    from `dj.traces.uniform_delay`, have artificial delays instead: the staleness does
-    not depend on the worker's last delivery. With such a trace, a worker receives the
-    iterate that gives its next gradient the staleness listed in the trace. For example,
-    if a worker next delivers in tick 10, with a staleness of 3, it receives
-    :math:`x_7`. If the master is already past :math:`x_7`, the worker gets a stored
-    copy. If the master has not reached :math:`x_7` yet, the worker keeps its parameters
-    until then. To get the master's model, call `dj.eval_params`.
+    is thus usually the number of gradients that other workers have delivered since its
+    worker's previous delivery. Some traces, such as those from
+    `dj.traces.uniform_delay`, have artificial delays instead: the staleness does not
+    depend on the worker's last delivery. With such a trace, `dj.asynchronous` looks up
+    the tick and the staleness of a worker's next delivery. These two numbers determine
+    which iterate the worker receives. For example, if a worker next delivers in tick
+    10, with a staleness of 3, it receives :math:`x_7`. If the master is already past
+    :math:`x_7`, the worker gets a stored copy. If the master has not reached
+    :math:`x_7` yet, the worker keeps its parameters until then. To get the master's
+    model, call `dj.eval_params`.
 
     `optimizer` is the master's optimizer, and receives the master's iterate as
     `params`. It also receives :math:`\tau_k` as the keyword argument `staleness`, which

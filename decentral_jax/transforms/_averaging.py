@@ -128,10 +128,10 @@ class PeriodicAveragingState(NamedTuple):
 class ExchangeState(PeriodicAveragingState):
     """State of `average_parameters` if its argument `exchange` is given.
 
-    It has the fields of `PeriodicAveragingState`. The field `outer` has one entry for
-    each of the `fragments` parts of the model. Each entry holds the states of two
-    transformations: the one that you passed as `exchange`, and the outer optimizer. The
-    state of `exchange` can differ between workers.
+    It has the fields of `PeriodicAveragingState`. The argument `fragments` divides the
+    model into parts, and the field `outer` has one entry per part. Each entry holds the
+    states of two transformations: the one that you passed as `exchange`, and the outer
+    optimizer. The state of `exchange` can differ between workers.
     """
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
@@ -180,7 +180,7 @@ def average_parameters(
     - With `exchange`, a transformation of your choice computes the mean, for example
       with compression.
 
-    Place this transformation last in a chain.
+    Place `dj.average_parameters` last in a chain.
 
     **Memory.** Each worker stores :math:`z`, in at least float32, if you set `outer`,
     `delay`, `blend`, or `exchange`. It also stores :math:`z` if you set `wire_dtype`
@@ -212,18 +212,20 @@ def average_parameters(
     the average with `active=False`. Without a `topology`, that worker still adopts the
     average, by adding an update to its parameters. Rounding in this addition can leave
     the worker far from the average: in float32, `1e10 + (1 - 1e10)` is 0 instead of 1.
-    Whether the worker recovers depends on the arguments:
+    Whether the worker recovers depends on `blend`, and on whether the worker stores the
+    common model:
 
-    - With `blend`, the worker keeps a part of its huge parameters.
-    - Without `blend`, but with `outer`, `delay`, or `wire_dtype`, the worker already
-      has a copy of the common model. The next call of `update` can use this copy to
-      correct the rounding error. The correction runs only if that call gets the
-      argument `active`, with either value. So pass `active` in every step.
-    - Without `blend`, `outer`, `delay`, and `wire_dtype`, the rounding error remains
-      until the worker adopts the next average. Pass `active=False` for that exchange,
-      too, to keep the error out of the average. Or pass `outer=optax.sgd(1.0)`. With
-      this outer optimizer, the worker has a copy of the common model, and can correct
-      the error in the next step.
+    - If you set `blend`, the worker keeps a part of its huge parameters. The next two
+      cases assume that `blend` is 0.
+    - If you set `outer`, `delay`, or `wire_dtype`, the worker stores a copy of the
+      common model. The next call of `update` can use this copy to correct the rounding
+      error. The correction runs only if that call gets the argument `active`, with
+      either value. So pass `active` in every step.
+    - If you set none of these three arguments, the worker has no such copy. The
+      rounding error remains until the worker adopts the next average. Pass
+      `active=False` for that exchange, too, to keep the error out of the average. Or
+      pass `outer=optax.sgd(1.0)`. With this outer optimizer, the worker has a copy of
+      the common model, and can correct the error in the next step.
 
     No update can repair parameters that are inf or NaN.
 
@@ -246,11 +248,11 @@ def average_parameters(
       delay: Number of local steps between sending the parameters and adopting the
         result of the exchange. It must be below `period // fragments`. Adopting the
         result discards the progress of those steps, unless `blend` keeps a part of it.
-        A `delay` above 1 lets you study how late results affect training, but does not
-        give the network more time. The data is always transferred within the first step
-        of the delay. The transfer can thus overlap with the computation of only one
-        step. The section "Overlap with the gradient" of :doc:`Topologies </topologies>`
-        says which hardware and settings allow this overlap.
+        The data is always transferred within the first step of the delay. The transfer
+        can thus overlap with the computation of only one step. The section "Overlap
+        with the gradient" of :doc:`Topologies </topologies>` says which hardware and
+        settings allow this overlap. A `delay` above 1 only postpones the use of the
+        result, so that you can study how late results affect training.
       blend: Weight of the worker's own parameters when it adopts the result of an
         exchange, in [0, 1]. The new parameters are `blend` times the worker's updated
         parameters, plus `1 - blend` times the result.

@@ -112,11 +112,12 @@ def compressed_gossip(
     receives no messages, so it cannot update :math:`s_i`, its weighted sum of the
     public models. This sum would become wrong if a neighbor's public model changed. A
     worker therefore changes its public model only if the worker and all of its
-    neighbors are present. All workers, even missing ones, still move toward their
-    neighbors in every step, because this move needs only the stored
-    :math:`s_i - \hat x_i`. While a worker or one of its neighbors is missing, this
-    stored difference is out of date. A long absence can therefore drive the models
-    apart. If workers are often missing, lower `consensus_rate`.
+    neighbors are present. Every worker, even a missing one, still adds
+    :math:`\zeta (s_i - \hat x_i)` to its parameters in every step. The worker has
+    stored the difference :math:`s_i - \hat x_i`, so this move needs no message. While a
+    worker or one of its neighbors is missing, the stored difference is out of date. A
+    long absence can therefore drive the models apart. If workers are often missing,
+    lower `consensus_rate`.
 
     References:
       Koloskova, Stich & Jaggi, "Decentralized Stochastic Optimization and Gossip

@@ -31,12 +31,12 @@ def delayed_nesterov(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Constructs SGD whose momentum is updated only once every `period` gradients.
 
-    This optimizer is meant for a master that takes a step whenever a worker's gradient
-    arrives. Such gradients are usually out of date. Ordinary Nesterov SGD would update
-    and apply its momentum :math:`m` for each gradient. This optimizer does so only once
-    every :math:`N` gradients, where :math:`N` is `period`. In addition, every step
-    :math:`k` applies the gradient :math:`g_k` that has just arrived, divided by
-    :math:`N`:
+    This optimizer is meant for asynchronous training. A central coordinator, called the
+    master, holds the model, and takes a step whenever a worker's gradient arrives. Such
+    gradients are usually out of date. Ordinary Nesterov SGD would update and apply its
+    momentum :math:`m` for each gradient. This optimizer does so only once every
+    :math:`N` gradients, where :math:`N` is `period`. In addition, every step :math:`k`
+    applies the gradient :math:`g_k` that has just arrived, divided by :math:`N`:
 
     .. math::
        m &\leftarrow \beta m + \frac{1}{N} \sum_{j=k-N+1}^{k} g_j

@@ -72,12 +72,14 @@ def exact_phases(
     models apart. In half precision, the models could move apart much faster. Each phase
     therefore ends with an additional gossip round for any half-precision parameters.
     This additional round must preserve the mean of the workers' models, which the
-    mixing matrix of `topology` does not guarantee. The round therefore uses Metropolis
-    weights instead of that matrix. Two neighbors give each other the weight
-    :math:`1 / (1 + d)`, where :math:`d` is the number of neighbors of whichever worker
-    has more. Avoid optimizers such as Lion, which reduce each entry of the update to
-    its sign. Rounding can give an entry near 0 opposite signs on two workers, which
-    then step in opposite directions.
+    mixing matrix of `topology` does not guarantee. The round therefore uses its own
+    weights: two neighbors give each other's model the weight :math:`1 / (1 + d)`. Here
+    :math:`d` is the number of neighbors of whichever worker has more. These weights are
+    called Metropolis weights.
+
+    Avoid optimizers such as Lion, which reduce each entry of the update to its sign.
+    Rounding can give an entry near 0 opposite signs on two workers, which then step in
+    opposite directions.
 
     References:
       Lu & De Sa, "Optimal Complexity in Decentralized Training", ICML 2021,

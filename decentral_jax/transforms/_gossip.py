@@ -198,7 +198,7 @@ def exact_diffusion(
     With :math:`K > 1`, the method is called local exact diffusion (LED). `dj.scaffold`
     is the special case of LED in which each exchange averages over all workers.
 
-    Place this transformation last in a chain. A topology must be static (one fixed
+    Place `dj.exact_diffusion` last in a chain. A topology must be static (one fixed
     graph), connected, symmetric, and doubly stochastic (the rows and columns of
     :math:`W` sum to 1). In addition, all eigenvalues of :math:`W` must be above -1/3.
     In each exchange, a worker sends one copy of the parameters to each of at most
@@ -221,9 +221,9 @@ def exact_diffusion(
       :math:`W`; Alghunaim, "Local Exact-Diffusion for Decentralized Optimization and
       Learning", IEEE TAC 2024, Algorithm 1 with :math:`\beta = 1/K`; Mishchenko et al.,
       "ProxSkip: Yes! Local Gradient Steps Provably Lead to Communication Acceleration!
-      Finally!", ICML 2022, Algorithm 2. That last algorithm, called Scaffnew, equals
-      `dj.scaffold` with plain SGD, except that its exchanges take place in randomly
-      chosen steps.
+      Finally!", ICML 2022, Algorithm 2. Algorithm 2 of Mishchenko et al. is called
+      Scaffnew. It equals `dj.scaffold` with plain SGD, except that its exchanges take
+      place in randomly chosen steps.
 
     Example:
       >>> import decentral_jax as dj, optax

@@ -168,7 +168,7 @@ def d_grab(
     gathered: bool = False,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Chooses the order of each worker's examples from the gradients of all workers.
+    r"""Uses the gradients of all workers to order each worker's examples.
 
     The method is distributed gradient balancing, called D-GraB or CD-GraB. Use this
     transformation like `dj.grab`, which explains the idea behind ordering examples.
@@ -188,9 +188,11 @@ def d_grab(
     slice to the worker that holds the matching slice of :math:`r`. From the slices that
     it now holds, each worker computes its share of the inner products
     :math:`\langle d_i, d_j \rangle` and :math:`\langle r, d_i \rangle`. An all-reduce
-    adds up these shares. The inner products suffice to decide whether to add or
-    subtract each difference. All workers reach the same decisions, and each worker
-    updates its slice of :math:`r`.
+    adds up these shares. The sign of :math:`\langle r, d_i \rangle` tells whether
+    :math:`r + d_i` or :math:`r - d_i` has the smaller norm. The products
+    :math:`\langle d_i, d_j \rangle` account for how each decision changes :math:`r`.
+    All workers reach the same decisions, and each worker updates its slice of
+    :math:`r`.
 
     Suppose that the gradients are in float32, and that one gradient takes :math:`b`
     bytes. Suppose also that each worker has its own device, and :math:`P` pairs per

@@ -51,14 +51,14 @@ def _beginning_at(
 def iterate_averaging(
     delta: float | jax.Array, *, detach: float | jax.Array = 0.0
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Keeps a moving average of the trained weights, and mixes it into the parameters.
+    r"""Sets the parameters to a weighted mean of a model and its moving average.
 
-    This transformation stores two models. It adds each incoming update :math:`u` to the
-    first model :math:`z`, which is called the iterate. The second model :math:`x` is a
-    moving average of :math:`z`. The argument `delta`, written :math:`\delta`, sets how
-    fast the average follows the iterate, and lies in (0, 1]. The argument `detach`,
-    written :math:`\lambda`, places the parameters between the average (0) and the
-    iterate (1). Each step computes
+    This transformation stores two models in addition to the parameters. It adds each
+    incoming update :math:`u` to the first model :math:`z`, which is called the iterate.
+    The second model :math:`x` is a moving average of :math:`z`. The argument `delta`,
+    written :math:`\delta`, sets how fast the average follows the iterate, and lies in
+    (0, 1]. The argument `detach`, written :math:`\lambda`, places the parameters
+    between the average (0) and the iterate (1). Each step computes
 
     .. math::
        z \leftarrow z + u, \qquad x \leftarrow (1 - \delta) x + \delta z, \qquad
@@ -74,8 +74,8 @@ def iterate_averaging(
     entries, as `dj.compression.random_k` does. The expected value of that worker's
     parameters is then :math:`y`.
 
-    Place this transformation last in a chain, and pass `params` to `update`. It sends
-    nothing, and stores both models in at least float32.
+    Place `dj.iterate_averaging` last in a chain, and pass `params` to `update`. It
+    sends nothing, and stores both models in at least float32.
 
     References:
       Xu & Huang, "Detached Error Feedback for Distributed SGD with Random

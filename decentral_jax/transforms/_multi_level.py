@@ -52,7 +52,7 @@ class MultiLevelSharesState(NamedTuple):
     def evaluation_params(self, params: optax.Params) -> optax.Params:
         """Returns `weight * params`, which `dj.eval_params` then averages.
 
-        In that average, each worker's model thus counts by its share of the data.
+        In that average, each worker's model is weighted by its entry in `shares`.
         """
         return weighted_model(params, self.weight)
 
@@ -73,17 +73,18 @@ def multi_level(
 
     A tick is one call of `update`. In every tick, worker :math:`i` applies its incoming
     update: :math:`x_i \leftarrow x_i + u_i`. Let :math:`\tau` be `tau`. Every
-    :math:`\tau` ticks, each hub :math:`d` averages the models of its workers, and the
-    workers adopt the average :math:`z_d`:
+    :math:`\tau` ticks, each hub :math:`d` computes a weighted mean :math:`z_d` of its
+    workers' models. At every `q`-th of these averages, the hubs also gossip: each hub
+    mixes its mean with those of its neighbors, using a matrix :math:`H`. The workers
+    adopt their hub's result:
 
     .. math::
        z_d = \sum_{i \in d} v_i x_i, \qquad z_d \leftarrow \sum_j H_{dj} z_j, \qquad
        x_i \leftarrow z_d,
 
     where :math:`v_i` is the fraction of the hub's data that worker :math:`i` holds.
-    These fractions sum to 1 within each hub. The middle equation is gossip between
-    hubs: each hub mixes its average with those of its neighbors. This gossip takes
-    place only every `q * tau` ticks.
+    These fractions sum to 1 within each hub. The middle equation is the gossip between
+    hubs, and applies only every `q * tau` ticks.
 
     :math:`H` is the mixing matrix of `hub_topology`. This topology must be connected
     and doubly stochastic (the rows and columns of :math:`H` sum to 1). It may be a
@@ -91,7 +92,7 @@ def multi_level(
     of data, the topology must also be symmetric, without negative weights. In that
     case, `dj.multi_level` adjusts :math:`H` for you with `dj.topology.reweighted`, so
     that hubs with more data get more weight. Mixing then preserves the weighted mean of
-    the hubs' models, in which each hub counts by its share of the data.
+    the hubs' models, in which each hub's weight is its share of the data.
 
     `shares` gives each worker's share of all data, with one row per hub. The shares of
     all rows together must sum to 1, and None means equal shares. The model of a worker

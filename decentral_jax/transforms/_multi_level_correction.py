@@ -59,9 +59,10 @@ def multi_level_correction(
     is not corrected at all.
 
     Place this transformation last in a chain. Each worker stores only the sum
-    :math:`z_i + y_d`. To reset :math:`z_i` to 0, the worker replaces its sum with the
-    hub's mean of these sums. That mean is :math:`y_d`, because the :math:`z_i` of a hub
-    add up to 0. The sum has the size of the parameters, and is in at least float32.
+    :math:`z_i + y_d`. The :math:`z_i` of a hub add up to 0, so the hub's mean of the
+    stored sums is :math:`y_d`. A worker therefore resets :math:`z_i` to 0 by replacing
+    its stored sum with that mean. The stored sum has the size of the parameters, and is
+    in at least float32.
 
     References:
       See `dj.mtgc`.

@@ -62,8 +62,9 @@ def operating_rates(
     can simulate hubs of unequal size by leaving some workers out of its averages. To
     match such hubs, the rows of `rates` may be lists of different lengths. The longest
     row must have the full size of a hub, which is the size of the last axis in
-    `axis_name`. A shorter row is padded with the rate 1. The padding is for the workers
-    that `dj.multi_level` ignores, so their rate does not affect the averages.
+    `axis_name`. A shorter row is padded with the rate 1. The padded entries belong to
+    workers that `dj.multi_level` leaves out of its averages. The rates of these workers
+    thus do not affect the averages.
 
     Raises:
       ValueError: If a rate is outside (0, 1], or if the shape of `rates` does not match

@@ -41,7 +41,7 @@ def quasi_global_momentum(
     wire_dtype: jax.typing.DTypeLike | None = None,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Takes an SGD step whose momentum follows the model's movement, and gossips.
+    r"""Runs SGD and gossip, with momentum computed from how far the model has moved.
 
     If the workers' data differ, momentum computed from each worker's own gradients
     differs between workers, too. This method, called quasi-global momentum, instead

@@ -62,8 +62,8 @@ def ringleader(
     toward the data of the fast workers. With this wrapper, the master works in rounds,
     each of which needs a gradient from every worker. Suppose that worker :math:`i` has
     sent :math:`b_i` gradients :math:`g_i^1, g_i^2, \dots` so far in the round. To take
-    a step from its model :math:`x_k`, the master first averages each worker's
-    gradients. It then averages over the workers:
+    a step from its model :math:`x_k`, the master first computes a separate mean
+    gradient for each worker. It then averages these means over the workers:
 
     .. math::
        x_{k+1} = x_k + \operatorname{optimizer}(\bar g), \qquad

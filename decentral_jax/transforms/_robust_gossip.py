@@ -42,7 +42,7 @@ def clipped_gossip(
     worker :math:`i` and each of its neighbors :math:`j`. The step then equals
     `dj.gossip` with `order="adapt_then_combine"`.
 
-    Place this transformation last in a chain. Choose a `radius` slightly above the
+    Place `dj.clipped_gossip` last in a chain. Choose a `radius` slightly above the
     usual distance between the models of two neighbors. Each worker sends its parameters
     once to each neighbor per step.
 

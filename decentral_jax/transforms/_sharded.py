@@ -76,9 +76,10 @@ def sharded(
     Raises:
       ValueError: If the workers were created without `inner` axes, or if `specs` does
         not fit the parameters or those axes.
-      ValueError: If the optimizer contains `dj.storm`, a transformation that orders
-        examples, `optax.apply_if_finite`, or an `optax.MultiSteps` that skips updates
-        with a `should_skip_update_fn`.
+      ValueError: If the optimizer contains any of these: `dj.storm`;
+        `optax.apply_if_finite`; an `optax.MultiSteps` that skips updates with a
+        `should_skip_update_fn`; or a transformation that orders examples, such as
+        `dj.d_grab`.
       ValueError: If `specs` splits any array, and the optimizer clips two or more
         arrays together with `optax.clip_by_global_norm`.
       ValueError: If `specs` splits the arrays in a way that the optimizer does not
