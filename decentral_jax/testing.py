@@ -69,10 +69,11 @@ def check_method(
       steps: Number of steps to compare, at least 2. The default is normally 26. If the
         messages of `tx` repeat every `k` steps, and `k` is above 26, the default is
         `2 * k + 2`. For example, a period of 50 gives 102 steps. If the messages follow
-        no repeating pattern, the same rule applies with a different `k`: the number of
-        steps until every kind of exchange has occurred once. For example, if
-        compression begins after 100 steps of warm-up, `k` is 101. To find `k`, the
-        check inspects the first 1,000 steps with `dj.communication_costs`.
+        no repeating pattern, `k` is the number of steps until `tx` has sent every type
+        of message, such as uncompressed and compressed. For example, if compression
+        begins after 100 steps of warm-up, `k` is 101, and the default is 204 steps. To
+        find `k`, the check inspects the first 1,000 steps with
+        `dj.communication_costs`.
 
     Raises:
       AssertionError: If the results of `tx` and `rule` differ or are not finite, or if

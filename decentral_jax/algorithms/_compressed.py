@@ -103,7 +103,7 @@ def def_sgd(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""DEF: error feedback that computes gradients away from the shared model.
+    r"""DEF: error feedback that computes gradients at a shifted copy of the model.
 
     Like `dj.ef_sgd`, but each worker computes its gradient as if part of its residual
     had already been applied to the model. The residual :math:`e_i` is what compression
@@ -168,7 +168,7 @@ def def_a_sgd(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""DEF-A: error feedback whose model for evaluation includes the unsent updates.
+    r"""DEF-A: like DEF, but the model that you evaluate includes the unsent updates.
 
     Trains like `dj.def_sgd`, but `dj.eval_params` returns a model that also includes
     the updates that compression has held back. Let :math:`x` be the shared model, and
@@ -407,7 +407,7 @@ def ef21(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""EF21: workers estimate their gradients from compressed messages.
+    r"""EF21: each worker sends compressed corrections to an estimate of its gradient.
 
     Each worker keeps an estimate of its gradient, and sends only the compressed
     difference between the gradient and this estimate. All workers step along the mean
@@ -523,11 +523,11 @@ def beer(
     with compressed messages. As in `dj.dsgt`, gossip averages both the models and the
     trackers. See `dj.compressed_tracking`.
 
-    A worker's compressed messages add up to an approximate copy of its model. Gossip
-    uses these copies in place of the exact models, as in `dj.choco_sgd`. BEER also
-    keeps an approximate copy of each tracker. In each step, a worker sends two
-    compressed differences: its model minus the model's copy, and its tracker minus the
-    tracker's copy. Each message is then added to the matching copy.
+    BEER keeps an approximate copy of each worker's model, and of each worker's tracker.
+    Gossip uses these copies in place of the exact values, as in `dj.choco_sgd`. In each
+    step, a worker sends two compressed differences: its model minus the model's copy,
+    and its tracker minus the tracker's copy. Each message is then added to the matching
+    copy.
 
     In the BEER paper, both copies are still zero in the first round of gossip. In
     `dj.beer`, the first round uses the compressed initial model as the model's copy,

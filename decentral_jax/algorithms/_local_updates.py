@@ -307,9 +307,10 @@ def diloco(
       delay: Number of steps that the workers take after sending the model or a part of
         it, before they adopt the new :math:`z`. By default, the new :math:`z`
         overwrites what the workers have learned in these steps. To keep some of that
-        progress, set `blend`. The transfer runs during the first of the `delay` steps,
-        and that step waits for the transfer to end. A `delay` above 1 therefore saves
-        no additional waiting time. `delay` must be less than `period // fragments`.
+        progress, set `blend`. Only the first step after sending overlaps with the
+        transfer. That step waits for the transfer to end. A `delay` above 1 therefore
+        saves no additional waiting time. `delay` must be less than
+        `period // fragments`.
       blend: A weight in [0, 1]. When the new common model :math:`z` arrives, each
         worker continues from `blend * params + (1 - blend) * z`. With 0, the common
         model replaces the worker's parameters completely.

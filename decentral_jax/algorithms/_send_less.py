@@ -71,20 +71,22 @@ def send_less(
        7.53 replaces 15.06.
     3. The outer step applies `dj.adaptive_momentum` to the mean change. Over many
        exchanges, this momentum enlarges the mean change by a factor of up to about
-       :math:`1 / \rho`. Think of each parameter array as a vector. One component of the
-       mean change is parallel to this vector, and only scales the array up or down. The
-       momentum does not enlarge this component. The updates from weight decay are
-       almost parallel to the parameters, so these updates are hardly enlarged. In each
-       exchange, the momentum decays by the factor :math:`\max(0.9, 1 - H / 120)`.
+       :math:`1 / \rho`. Think of each parameter array as a vector. Split the mean
+       change into a part parallel to this vector and an orthogonal part. The parallel
+       part only scales the array up or down. The momentum enlarges only the orthogonal
+       part. The updates from weight decay are almost parallel to the parameters, so
+       these updates are hardly enlarged. In each exchange, the momentum decays by the
+       factor :math:`\max(0.9, 1 - H / 120)`.
 
     Your learning rate was tuned for the combined batch of all workers. On the smaller
     batch of one worker, SGD could become unstable at that rate. Multiplying the
     gradient by :math:`\rho` shortens the steps of SGD. Adam and Muon divide a gradient
-    by its magnitude, so a steady factor :math:`\rho` hardly affects them. However, the
-    small batch itself slows them down. Its gradients are noisier and thus larger, so
-    Adam and Muon divide by a larger number. Whether you use SGD, Adam, or Muon, a local
-    step tends to make less progress than a step on the combined batch. The outer
-    momentum serves to make up for this slowdown.
+    by its magnitude, so a steady factor :math:`\rho` hardly affects them. However, Adam
+    and Muon make less progress per step on a small batch anyway. The noise of a small
+    batch adds to the gradient's magnitude, so these optimizers divide by a larger
+    number. Whether you use SGD, Adam, or Muon, a local step tends to make less progress
+    than a step on the combined batch. The outer momentum serves to make up for this
+    slowdown.
 
     With different data, the models drift apart, each toward the optimum of its worker's
     data. With `different_data=True`, each gradient first passes through
@@ -93,13 +95,13 @@ def send_less(
     of an exchange. To compensate, the workers exchange about half as often:
     `dj.send_less` doubles `ratio` when it computes the period :math:`H`.
 
-    With long periods, the full correction can make training unstable. `dj.send_less`
-    therefore passes the `strength` :math:`\min(1, 2 / \sqrt H)` to
-    `dj.drift_correction`. This strength is 1, the full strength, if :math:`H` is at
-    most 4. That is the case up to `ratio=30` for float32 parameters, and up to
-    `ratio=15` for half precision. At full strength, the correction can cancel the
-    drift. With a larger `ratio`, the correction is weaker, and part of the drift
-    remains.
+    With long periods, applying the drift correction at full strength can make training
+    unstable. `dj.send_less` therefore passes the `strength`
+    :math:`\min(1, 2 / \sqrt H)` to `dj.drift_correction`. This strength is 1, the full
+    strength, if :math:`H` is at most 4. That is the case up to `ratio=30` for float32
+    parameters, and up to `ratio=15` for half precision. At full strength, the
+    correction can cancel the drift. With a larger `ratio`, the correction is weaker,
+    and part of the drift remains.
 
     In addition to the state of `optimizer`, each worker stores three pytrees of the
     same shapes as the parameters. With `different_data=True`, it stores five. Their

@@ -120,8 +120,8 @@ def arc_top_k(ratio: float, *, rank: int = 4) -> ArcTopK:
     which the method would save no bytes.
 
     Args:
-      ratio: A number :math:`r \ge 1`. If a matrix has :math:`R` rows, a worker sends
-        :math:`\lceil R / r \rceil` of them.
+      ratio: The compression factor :math:`r \ge 1`. If a matrix has :math:`R` rows, a
+        worker sends :math:`\lceil R / r \rceil` of them.
       rank: Number of columns of the sketch.
 
     References:

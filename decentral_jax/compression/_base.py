@@ -50,14 +50,14 @@ class Exchange(Protocol):
         ...
 
     def rounded_mean(self, tree: Tree) -> tuple[Tree, Tree]:
-        r"""Returns the workers' rounded mean, and a correction for the rounding.
+        r"""Returns the workers' mean, and this worker's share of its rounding error.
 
         If an array of `tree` has a dtype narrower than float32, such as bfloat16, its
         mean is rounded to that dtype. Worker :math:`i` passes an array :math:`x_i`, and
-        gets a correction :math:`d_i` as the second result. With :math:`n` workers, the
-        rounded mean equals :math:`\frac1n \sum_i (x_i + d_i)`. The rounding thus has
-        the same effect as if each worker had sent :math:`x_i + d_i`. For float32
-        arrays, :math:`d_i` is 0.
+        gets its share of the rounding error, the correction :math:`d_i`, as the second
+        result. With :math:`n` workers, the rounded mean equals
+        :math:`\frac1n \sum_i (x_i + d_i)`. The rounding thus has the same effect as if
+        each worker had sent :math:`x_i + d_i`. For float32 arrays, :math:`d_i` is 0.
         """
         ...
 
@@ -105,11 +105,12 @@ class Compressor(Protocol):
           arrays in `own` and `mean` must have the same shapes as those in `leaves`. The
           dtypes of `mean` must also match those of `leaves`, but the dtypes of `own`
           may be wider. To average half-precision arrays, you can call
-          `Exchange.rounded_mean`. That method returns the rounded mean and a
-          correction. The mean of all workers' corrections equals the rounded mean minus
-          the exact mean. Add the correction to `own` in float32 before you return
-          `own`. The residual `leaves - own` then includes the rounding error, so a
-          later exchange makes up for this error.
+          `Exchange.rounded_mean`. That method returns the rounded mean, and this
+          worker's share of the rounding error, called the correction. The mean of all
+          workers' corrections equals the rounded mean minus the exact mean. Add the
+          correction to `own` in float32 before you return `own`. The residual
+          `leaves - own` then includes the rounding error, so a later exchange makes up
+          for this error.
         """
         raise NotImplementedError
 
