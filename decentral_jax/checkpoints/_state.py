@@ -265,10 +265,22 @@ def _is_field(
         return False
     before, now = theirs[parent][0], ours[parent][0]
     if path[len(parent)] == ".":
-        return "{" not in before + now and _is_same_class(before, now)
+        if _is_nnx_module(before) or _is_nnx_module(now):
+            return False
+        return _is_same_class(before, now)
     # In what `nnx.split` returns, optimizer states are dictionaries.
     is_split = ours["state[0]"][0].startswith('{"GraphDef"')
     return is_split and "['opt_state']" in parent and path[len(parent) + 1] == "'"
+
+
+def _is_nnx_module(kind: str) -> bool:
+    """Returns whether a type from `describe` is that of an nnx module.
+
+    The name of the class is followed by its static fields: a JSON object for an nnx
+    module, and a list for a dataclass. The entries of that list may be objects.
+    """
+    before_any_list, _, _ = kind.partition("[")
+    return "{" in before_any_list
 
 
 def _is_same_class(before: str, now: str) -> bool:

@@ -11,6 +11,7 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx, struct
+from flax.core import FrozenDict
 from flax.training.train_state import TrainState
 
 import decentral_jax as dj
@@ -103,6 +104,69 @@ def test_a_renamed_field_is_refused(tmp_path, container, dtype):
             checkpoints.restore(*renamed)
         checkpoints.save(400, *renamed)
     assert sorted(os.listdir(tmp_path)) == ["300", "400"]
+
+
+@dataclasses.dataclass(frozen=True)
+class Config:
+    width: int = 8
+
+
+def with_setting(container, setting, **arrays):
+    """Returns an object with these arrays as fields, and a field that is static."""
+    fields = dict.fromkeys([*arrays, "setting"], object)
+    if container == "dataclass":
+        kind = dataclasses.make_dataclass("Model", fields)
+        jax.tree_util.register_dataclass(kind, list(arrays), ["setting"])
+        return kind(**arrays, setting=setting)
+    if container == "nnx":
+        module = nnx.Module()
+        module.setting = setting
+        for name, array in arrays.items():
+            setattr(module, name, nnx.Param(array))
+        return module
+    if container == "equinox":
+        eqx = pytest.importorskip("equinox")
+        body = {"__annotations__": fields, "setting": eqx.field(static=True)}
+        return type("Model", (eqx.Module,), body)(**arrays, setting=setting)
+    body = {"__annotations__": fields, "setting": struct.field(pytree_node=False)}
+    return type("Model", (TrainState,), body).create(
+        apply_fn=None, params={}, tx=optax.sgd(0.1), **arrays, setting=setting
+    )
+
+
+SETTINGS = {
+    "a dataclass": Config(),
+    "a dictionary": FrozenDict(width=8),
+    "a template": "run_{step}",
+    "a number": 8,
+}
+
+
+@pytest.mark.parametrize("change", ["added", "removed"])
+@pytest.mark.parametrize("setting", SETTINGS)
+@pytest.mark.parametrize("container", ["train state", "dataclass", "equinox", "nnx"])
+def test_static_fields_do_not_decide_whether_a_field_may_come_or_go(
+    tmp_path, caplog, container, setting, change
+):
+    workers = on_one_device(2)
+
+    def state(value, has_ema):
+        names = ["kernel", "ema"] if has_ema else ["kernel"]
+        arrays = dict.fromkeys(names, jnp.full(3, value))
+        return workers.replicate(with_setting(container, SETTINGS[setting], **arrays))
+
+    like = state(1.0, has_ema=change == "added")
+    with Checkpoints(tmp_path, workers) as checkpoints:
+        checkpoints.save(1, state(5.0, has_ema=change == "removed"))
+        if container == "nnx":  # One more layer makes a different model.
+            with pytest.raises(ValueError, match=r"only one of them has state.*ema"):
+                checkpoints.restore(like)
+            return
+        found = checkpoints.restore(like).state
+    np.testing.assert_array_equal(found.kernel, 5.0)
+    if change == "added":
+        np.testing.assert_array_equal(found.ema, 1.0)
+    assert {"added": "ema is new", "removed": "ema is not used"}[change] in caplog.text
 
 
 def test_another_equinox_model_is_refused(tmp_path):
