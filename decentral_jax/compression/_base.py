@@ -93,7 +93,9 @@ class Compressor(Protocol):
     ) -> tuple[Leaves, Leaves, PyTree]:
         """Exchanges `leaves` in compressed form, and averages them over the workers.
 
-        The PRNG key is equal on all workers and different in each step.
+        The PRNG key is equal on all workers and different in each step. The argument
+        `exchange` is an object whose methods communicate with the other workers. For
+        example, `exchange.mean(tree)` averages a tree over all workers.
 
         Returns:
           A triple `(own, mean, memory)`. The list `own` holds this worker's arrays
@@ -105,7 +107,7 @@ class Compressor(Protocol):
           arrays in `own` and `mean` must have the same shapes as those in `leaves`. The
           dtypes of `mean` must also match those of `leaves`, but the dtypes of `own`
           may be wider. To average half-precision arrays, you can call
-          `Exchange.rounded_mean`. That method returns the rounded mean, and this
+          `exchange.rounded_mean(tree)`. That method returns the rounded mean, and this
           worker's share of the rounding error, called the correction. The mean of all
           workers' corrections equals the rounded mean minus the exact mean. Add the
           correction to `own` in float32 before you return `own`. The residual

@@ -229,9 +229,12 @@ class CSV(_RowFile):
 
     The arguments `path` and `start` work as in `JSONLines`. With `start=100`, the
     logger continues an existing file, and removes its rows after step 100. A continued
-    file keeps its columns, unless all rows are removed. If a continued file does not
-    end with a line break, a crash may have cut off the last number of its last row. The
-    logger warns you if it keeps that row.
+    file keeps its columns, unless all rows are removed.
+
+    A crash can cut off the last row of a file, which then lacks its line break. When
+    the logger continues such a file, it removes the last row if cells are missing. If
+    the row has all its cells, its last number may still lack digits. The logger keeps
+    such a row and warns, unless the row's step is after `start`.
 
     If a metric's name begins with `=`, `+`, `-`, or `@`, a spreadsheet program could
     interpret it as a formula. To prevent this, the logger writes an apostrophe before

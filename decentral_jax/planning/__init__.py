@@ -2,7 +2,8 @@
 
 The prediction adds the time of communication to the time of computation, which you
 provide. The time of communication follows from the speed of the network, and from the
-bytes that `dj.communication_costs` counts.
+bytes that `dj.communication_costs` counts. For some algorithms, it also includes the
+time for compression, as described under `PlannedStep`.
 """
 
 from decentral_jax._core.wording import suggest_names
