@@ -1,6 +1,7 @@
 """Prefetching batches to the workers' devices."""
 
 import collections
+import copy
 import logging
 from collections.abc import Iterable, Iterator
 from typing import Any, Self
@@ -21,7 +22,6 @@ class Prefetcher(Iterator[PyTree]):
         self._size = check_int("size", size, minimum=1)
         # Batches on the devices, each with the position of the iterator after it.
         self._ahead: collections.deque[tuple[PyTree, Any]] = collections.deque()
-        self._position = getattr(self._iterator, "get_state", lambda: None)
         self._state = self._position()
         self._has_ended = False
         # Whether to warn of a loop after the end: once, and only after some batches.
@@ -75,10 +75,16 @@ class Prefetcher(Iterator[PyTree]):
         you gave to `prefetch`.
         """
         self._check_state()
-        self._iterator.set_state(state)
+        self._iterator.set_state(copy.deepcopy(state))
         self._ahead.clear()
         self._state = state
         self._warns = self._has_ended = False
+
+    def _position(self) -> PyTree:
+        """Returns a copy of the position, which the iterator may change in place."""
+        if not hasattr(self._iterator, "get_state"):
+            return None
+        return copy.deepcopy(self._iterator.get_state())
 
     def _check_state(self) -> None:
         if not hasattr(self._iterator, "get_state"):

@@ -212,6 +212,37 @@ def test_prefetched_batches_are_on_the_workers_devices(workers):
     assert loader.get_state()["batches"] == 3
 
 
+class Counting:
+    """An iterator that hands out, and adopts, the dictionary that it changes."""
+
+    def __init__(self):
+        self.position = {"batches": 0}
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        self.position["batches"] += 1
+        return np.full((N, 1), self.position["batches"])
+
+    def get_state(self):
+        return self.position
+
+    def set_state(self, position):
+        self.position = position
+
+
+def test_positions_do_not_move_with_the_iterator(workers):
+    batches = prefetch(Counting(), workers)
+    start = batches.get_state()
+    next(batches)
+    saved = batches.get_state()
+    for _ in range(2):
+        assert (start, saved) == ({"batches": 0}, {"batches": 1})
+        np.testing.assert_array_equal(next(batches), 2)
+        batches.set_state(saved)
+
+
 def test_position_in_a_checkpoint(workers, tmp_path):
     params = workers.replicate(jnp.zeros(2))
     batches = prefetch(Loader(np.arange(32), workers, 2), workers)
