@@ -1,5 +1,6 @@
 """One job's part in a run: it counts steps, and exchanges between them."""
 
+import copy
 import functools
 import math
 import os
@@ -251,9 +252,10 @@ class Site:
         `grace` seconds (an argument of `Site`). A site that misses this deadline logs a
         warning. The sites also leave out a change, with a warning, if they find that it
         is damaged, contains NaN or infinity, or is far larger than the other changes.
-        The check for large changes applies only in rounds with at least three changes.
-        A site whose change was too large or not finite continues from the common model,
-        and discards the steps that it took during the exchange.
+        The check for large changes applies only in rounds with at least three changes
+        that are finite and not zero. A site whose change was too large or not finite
+        continues from the common model, and discards the steps that it took during the
+        exchange.
 
         Args:
           params: This site's parameters after the step.
@@ -278,13 +280,13 @@ class Site:
             )
         if metrics and any(map(np.ndim, metrics.values())):
             raise ValueError("metrics must be single numbers: pass their means.")
-        if isinstance(weight, jax.Array):
-            # Reading it would wait for the device, and the next step may donate it.
-            weight = jnp.copy(weight)
-        else:
+        if not isinstance(weight, jax.Array):
             _check_weights([weight])
-        self._weights.append(weight)
-        self._metrics = metrics or self._metrics
+        # Reading a number now would wait for the device. Keep copies, because the next
+        # step may donate or overwrite the originals.
+        self._weights.append(copy.copy(weight))
+        if metrics:
+            self._metrics = {name: copy.copy(x) for name, x in metrics.items()}
         self._step += 1
         has_arrived, others_are_ready = self._hosts.tell(
             lambda: (self._background.is_done(), self._background.others_are_ready())

@@ -8,9 +8,11 @@ import math
 import os
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from decentral_jax.sites._files import MANIFEST
 from decentral_jax.sites._requests import (
     Compute,
     Create,
@@ -100,6 +102,7 @@ class Driver:
         self._thread = threading.Thread(target=self._serve, name="site", daemon=True)
         self._thread.start()
         self._warned_at = -math.inf
+        self._has_seen_run = False
 
     def start(
         self, steps: Steps[Result], patience: float = PATIENCE
@@ -159,7 +162,7 @@ class Driver:
         start, pause = time.monotonic(), 0.0
         while True:
             try:
-                return await asyncio.wrap_future(_ask(request, self._store))
+                return await asyncio.wrap_future(_ask(request, self._answer_in_run))
             except REFUSALS as error:
                 raise OSError(
                     f"the store refuses {request[0]}: check the address, and that the "
@@ -175,6 +178,31 @@ class Driver:
             pause = min(2 * pause + 0.1, LONGEST_PAUSE)
             await asyncio.sleep(pause)
 
+    def _answer_in_run(self, request: Request) -> Any:
+        """Answers a request, but only while the store holds the run."""
+        self._check_run()  # so that nothing is written to another place
+        answer = _answer(request, self._store)
+        self._check_run()  # so that no answer from another place is believed
+        if isinstance(request, Get) and request.key == MANIFEST and answer is not None:
+            self._has_seen_run = True
+        return answer
+
+    def _check_run(self) -> None:
+        """Raises an `OSError` if the folder of the run has vanished.
+
+        A bucket that is unavailable fails. A share that has been unmounted looks like
+        an empty folder instead, in which a site would continue without the others.
+        """
+        if not self._has_seen_run or not isinstance(self._store, LocalStore):
+            return
+        try:
+            obstore.head(self._store, MANIFEST)
+        except FileNotFoundError as error:
+            raise OSError(
+                f"{MANIFEST} has vanished from {self._store.prefix}: check that this "
+                "folder is still mounted."
+            ) from error
+
     def _warn(self, error: Exception) -> None:
         if time.monotonic() - self._warned_at >= WARNING_PAUSE:
             self._warned_at = time.monotonic()
@@ -182,14 +210,16 @@ class Driver:
             logger.warning("the store fails, and is asked again: %s", reason)
 
 
-def _ask(request: Request, store: Any) -> concurrent.futures.Future:
+def _ask(
+    request: Request, answer: Callable[[Request], Any]
+) -> concurrent.futures.Future:
     """Sends a request from a thread that, unlike a pool's, does not delay the exit."""
     future: concurrent.futures.Future = concurrent.futures.Future()
     future.set_running_or_notify_cancel()
 
     def wait() -> None:
         try:
-            future.set_result(_answer(request, store))
+            future.set_result(answer(request))
         except BaseException as error:
             future.set_exception(error)
 

@@ -397,6 +397,53 @@ def test_a_weight_may_be_donated_later(tmp_path):
         np.testing.assert_array_equal(site.sync(params), [1])
 
 
+@pytest.mark.quick
+@pytest.mark.parametrize("fate", ["donated", "overwritten", "cleared"])
+def test_a_site_reports_the_metrics_as_they_were_passed(tmp_path, capsys, fate):
+    loss = jnp.array(2.5) if fate == "donated" else np.array(2.5)
+    metrics = {"loss": loss}
+    with Site(jnp.zeros(1), tmp_path, period=2) as site:
+        params = site.sync(site.params + 1, metrics=metrics)
+        if fate == "donated":
+            loss.delete()
+        elif fate == "overwritten":
+            loss[...] = 0
+        else:
+            metrics.clear()
+        site.sync(params)
+    assert command.main([str(tmp_path)]) == 0
+    assert "2 steps, loss 2.5\n" in capsys.readouterr().out
+
+
+def test_a_weight_may_be_overwritten_later(tmp_path):
+    with Site(jnp.zeros(1), tmp_path, period=2) as site:
+        weight = np.array(1.0)
+        params = site.sync(site.params + 1, weight=weight)
+        weight[...] = np.nan
+        np.testing.assert_array_equal(site.sync(params), [1])
+
+
+def test_a_site_waits_for_a_folder_that_has_vanished(tmp_path, monkeypatch):
+    """An unmounted share leaves an empty folder, where the site must not go on."""
+    run, away, reasons = tmp_path / "run", tmp_path / "away", []
+
+    def mount_again(driver, error):
+        reasons.append(str(error))
+        if away.exists():
+            run.rmdir()  # which fails if the site has written anything there
+            away.rename(run)
+
+    monkeypatch.setattr(_store.Driver, "_warn", mount_again)
+    with Site(jnp.zeros(1), run, period=1, outer="average") as site:
+        params = site.sync(site.params + 1)
+        run.rename(away)
+        run.mkdir()
+        site.finish(site.sync(params + 1))
+    assert "mounted" in "".join(reasons)
+    with Site(jnp.zeros(1), run, period=1, outer="average") as site:
+        np.testing.assert_array_equal(site.params, [2])
+
+
 def test_without_the_cpu_backend_a_site_does_not_start(tmp_path):
     with (
         unittest.mock.patch.object(jax, "local_devices", side_effect=RuntimeError),
