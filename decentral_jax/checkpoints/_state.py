@@ -140,7 +140,13 @@ def match(
         if len(got) == len(expected) == 1 and _is_same_class(got[0], expected[0]):
             places.setdefault((before, now), []).append(path)
             continue
-        raise _different(step, f"at {path} it has {before}, expected {now}")
+        difference = f"at {path} it has {before}, expected {now}"
+        if got[0] == "float32" and expected[0] in ("bfloat16", "float16"):
+            difference += (
+                ". If training widens this array, as optax does with a momentum for "
+                "float32 gradients, take one step before you call restore"
+            )
+        raise _different(step, difference)
     changes = [f"{path} is new, and keeps its initial value" for path in gained]
     changes += [
         f"{path} is not used, so no save deletes this checkpoint" for path in lost

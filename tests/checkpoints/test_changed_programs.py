@@ -5,6 +5,7 @@ import dataclasses
 import itertools
 import os
 
+import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -167,6 +168,26 @@ def test_static_fields_do_not_decide_whether_a_field_may_come_or_go(
     if change == "added":
         np.testing.assert_array_equal(found.ema, 1.0)
     assert {"added": "ema is new", "removed": "ema is not used"}[change] in caplog.text
+
+
+def test_a_state_that_training_widens_is_restored_after_one_step(tmp_path):
+    workers, params = on_one_device(2), jnp.ones(3, jnp.bfloat16)
+    tx = optax.sgd(0.1, momentum=0.9)
+    new = workers.replicate((params, tx.init(params)))
+
+    @workers.spmd
+    def step(params, opt_state):
+        updates, opt_state = tx.update(params.astype(jnp.float32), opt_state)
+        return optax.apply_updates(params, updates), opt_state
+
+    with jax.numpy_dtype_promotion("standard"):
+        template = step(*new)
+        saved = step(*template)
+    with Checkpoints(tmp_path, workers) as checkpoints:
+        checkpoints.save(2, saved)
+        with pytest.raises(ValueError, match="take one step before you call restore"):
+            checkpoints.restore(new)
+        chex.assert_trees_all_equal(checkpoints.restore(template).state, saved)
 
 
 def test_another_equinox_model_is_refused(tmp_path):
