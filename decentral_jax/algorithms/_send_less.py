@@ -111,6 +111,14 @@ def send_less(
 
     Note these restrictions:
 
+    - If you add weight decay to the gradient, do so before this algorithm, as in
+      `optax.chain(optax.add_decayed_weights(5e-4), dj.send_less(...))`. Inside
+      `optimizer`, the decay is not multiplied by :math:`\rho` along with the gradient.
+      It would act up to :math:`n` times too strongly with :math:`n` workers.
+      `optax.adamw` needs no change.
+    - Some optimizers, such as Prodigy, assume that only their own updates move the
+      parameters. `init` raises a ValueError for those listed on the page
+      :doc:`Algorithms </algorithms>`.
     - All workers must take part in every exchange, so `update` does not accept the
       argument `active`, which marks missing workers.
     - With `different_data=True`, `update` does not accept the argument `worker_weight`,

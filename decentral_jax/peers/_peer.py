@@ -373,10 +373,10 @@ class Peer:
         during training, do not apply here. Models with NaN or infinity are left out.
 
         To compute the mean, peers relay each other's models from neighbor to neighbor.
-        If a peer fails during `finish`, the mean can therefore lack that peer's model,
-        and also the models that it should have relayed. If the mean lacks any model, a
-        warning is logged. If you passed `join` to `Peer`, peers that have left before
-        this call cause no warning.
+        If a peer ends before or during `finish`, the mean can therefore lack that
+        peer's model, and also the models that it should have relayed. If the mean lacks
+        any model, a warning is logged. If you passed `join` to `Peer`, peers that have
+        left before this call cause no warning.
         """
         self._check_open()
         own, is_sound = self._models.pack(params)
@@ -413,8 +413,8 @@ class Peer:
         if mean.peers < tree.num_peers:
             logger.warning(
                 "the last model of peer %d is the mean of only %d of %d peers: the "
-                "others have ended, are out of reach, are not finite, or have sent "
-                "their models through a peer that has failed since",
+                "others have ended, are out of reach, are not finite, or depend on a "
+                "peer that has ended to pass their models on",
                 self.index,
                 mean.peers,
                 tree.num_peers,

@@ -227,7 +227,9 @@ def average_parameters(
       pass `outer=optax.sgd(1.0)`. With this outer optimizer, the worker has a copy of
       the common model, and can correct the error in the next step.
 
-    No update can repair parameters that are inf or NaN.
+    No update can repair parameters that are inf or NaN. An exchange also does not reset
+    the state of the worker's own optimizer. If that optimizer's momentum has become
+    huge, keep the worker inactive until the momentum has decayed.
 
     Args:
       period: :math:`H`, the number of steps between two exchanges. With `fragments`,

@@ -307,3 +307,29 @@ def test_the_period_follows_from_the_mean_size_of_an_entry():
     }
     tx = dj.send_less(0.1, ratio=200, num_steps=None)
     assert len(dj.communication_costs(tx, params, axis_sizes={"workers": 8})) == 14
+
+
+@pytest.mark.slow
+def test_weight_decay_belongs_before_the_algorithm():
+    """The figures of "Weight decay" in choosing.md; the optimum is at 1 / 1.1."""
+    steps, workers, size = 3000, 8, 512
+    decay, sgd = optax.add_decayed_weights(0.1), optax.sgd(0.02, momentum=0.9)
+    send_less = functools.partial(dj.send_less, ratio=30, num_steps=steps)
+
+    def last_mean(tx):
+        def step(carry, key):
+            params, state = carry
+            grads = params - 1 + jax.random.normal(key, params.shape)
+            updates, state = tx.update(grads, state, params)
+            return (params + updates, state), None
+
+        def worker(keys):
+            params = jnp.zeros(size)
+            (params, _), _ = lax.scan(step, (params, tx.init(params)), keys)
+            return params
+
+        keys = jax.random.split(jax.random.key(0), (workers, steps))
+        return jax.jit(jax.vmap(worker, axis_name="workers"))(keys).mean()
+
+    close(last_mean(optax.chain(decay, send_less(sgd))), 0.91, atol=0.01)
+    close(last_mean(send_less(optax.chain(decay, sgd))), 0.66, atol=0.01)
