@@ -1,1 +1,1 @@
-"""Training quality: fine-tuning, short runs, and half precision."""
+"""Training quality: fine-tuning, short runs, weight decay, and half precision."""

@@ -311,7 +311,7 @@ def test_the_period_follows_from_the_mean_size_of_an_entry():
 
 @pytest.mark.slow
 def test_weight_decay_belongs_before_the_algorithm():
-    """The figures of "Weight decay" in choosing.md; the optimum is at 1 / 1.1."""
+    """With the decay 0.1, the optimum of this noisy quadratic is at 1 / 1.1."""
     steps, workers, size = 3000, 8, 512
     decay, sgd = optax.add_decayed_weights(0.1), optax.sgd(0.02, momentum=0.9)
     send_less = functools.partial(dj.send_less, ratio=30, num_steps=steps)
