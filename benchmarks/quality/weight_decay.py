@@ -11,6 +11,7 @@ import functools
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import optax
 
 from benchmarks.support import command
@@ -62,8 +63,8 @@ def main() -> None:
         train = trainer(task, method, task.data(folders, task.workers))
         outcomes = [train(rate, seed)[0] for seed in range(options.seeds)]
         if task.measure == "accuracy":
-            return report.spread([100 * outcome.accuracy for outcome in outcomes], 1)
-        return report.spread([outcome.loss for outcome in outcomes], 3)
+            return report.spread(np.array([100 * x.accuracy for x in outcomes]), 1)
+        return report.spread(np.array([x.loss for x in outcomes]), 3)
 
     def rows() -> Iterator[list[str]]:
         for name in options.tasks:
