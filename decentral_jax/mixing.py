@@ -241,9 +241,9 @@ def accelerated_mix(
     active: jax.Array | bool | None = None,
     wire_dtype: jax.typing.DTypeLike | None = None,
 ) -> Tree:
-    r"""Performs several rounds of accelerated gossip.
+    r"""Performs several rounds of gossip with momentum.
 
-    Accelerated gossip is gossip with momentum: each round also repeats part of the
+    This is called *accelerated gossip*. Each round of it also repeats a part of the
     change that the previous round made. The argument `rounds` is the number of rounds.
     Let :math:`z_r` hold the trees of all workers after round :math:`r`, and let
     :math:`W` be the mixing matrix of `topology`. Each round computes
