@@ -98,7 +98,7 @@ def test_launch(run):
 @pytest.mark.slow
 def test_peers_by_address(tmp_path):
     """Each process gets the list of addresses and its own number."""
-    addresses = ",".join(_free_addresses(4))
+    addresses = _free_addresses(4)  # reserved for as long as this list exists
     members = [
         subprocess.Popen(
             [sys.executable, RECIPES / "peers.py"],
@@ -106,7 +106,7 @@ def test_peers_by_address(tmp_path):
                 **os.environ,
                 "PYTHONPATH": str(RECIPES.parent.parent),
                 "JAX_NUMPY_DTYPE_PROMOTION": "standard",
-                "DECENTRAL_JAX_PEERS": addresses,
+                "DECENTRAL_JAX_PEERS": ",".join(addresses),
                 "DECENTRAL_JAX_PEER": str(i),
             },
             stdout=subprocess.PIPE,
