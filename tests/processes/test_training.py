@@ -141,6 +141,27 @@ print(dj.communication_cost(mix, x).collectives[0].kind)
     assert sorted(out.splitlines()) == expected
 
 
+@pytest.mark.slow
+def test_a_loop_need_not_wait_for_its_steps(capfd):
+    """Old versions of JAX hang if many calls are queued on CPU devices."""
+    text = """
+import faulthandler
+import numpy as np
+faulthandler.dump_traceback_later(60, exit=True)
+dj.initialize()
+workers = dj.Workers(8)
+step = workers.spmd(lambda x: dj.average(x @ x))
+identity = np.eye(64, dtype=np.float32)
+x = workers.replicate(identity)
+for _ in range(200):
+    x = step(x)
+np.testing.assert_array_equal(workers.gather(x)[0], identity)
+print("equal")
+"""
+    out = output_of_two_processes(capfd, text, devices=4)
+    assert {"[0] equal", "[1] equal"} <= set(out.splitlines())
+
+
 def test_data_of_each_process(capfd):
     """Each process passes the data of its own workers, also with several levels."""
     text = """
