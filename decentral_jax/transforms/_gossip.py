@@ -79,10 +79,10 @@ def gossip(
     own update, but does not average with its neighbors. See `dj.mix` for details of
     `wire_dtype` and `active`.
 
-    Each worker sends at most `topology.max_degree` times the bytes of the parameters
-    per step. If every entry of :math:`W` is :math:`1/n`, gossip gives the mean of all
-    workers. This transformation then normally uses an all-reduce instead of messages to
-    neighbors.
+    In each step, a worker sends its parameters to at most `topology.max_degree`
+    neighbors. If every entry of :math:`W` is :math:`1/n`, gossip gives the mean of all
+    :math:`n` workers. This transformation then normally uses an all-reduce instead of
+    messages to neighbors.
 
     References:
       See `dj.d_psgd` (combine-then-adapt); Sayed, "Adaptation, Learning, and

@@ -215,18 +215,17 @@ def d_grab(
       sketch: If this is a number :math:`k`, a random projection first shortens each
         gradient difference to :math:`k` entries. The projection preserves inner
         products only on average, so the resulting example orders can differ from those
-        with `sketch=None`. With a sketch, each worker sends
-        :math:`2 b (n - 1) / n + 4 k P (n - 1)` bytes per step. Here :math:`b` is the
-        size of one gradient in bytes, and :math:`P` is a worker's number of pairs per
-        step. The running sum takes :math:`4 k` bytes on each worker.
+        with `sketch=None`. With a sketch, and with the assumptions and symbols above,
+        each worker sends :math:`2 b (n - 1) / n + 4 k P (n - 1)` bytes per step. The
+        running sum then takes :math:`4 k` bytes on each worker.
       gathered: Whether every worker receives all gradient differences in full, and
         decides by itself whether to add each to the running sum or subtract it. This
         variant exists for comparison with the default, which uses slices. The two
         variants give the same orders, unless rounding flips the sign of an inner
-        product that is nearly 0. With True, each worker sends
-        :math:`2 b (n - 1) / n + b P (n - 1)` bytes per step, for :math:`P` pairs per
-        step and gradients of :math:`b` bytes. The running sum then takes :math:`b`
-        bytes on each worker. With a `sketch`, this argument is ignored.
+        product that is nearly 0. With True, and with the assumptions and symbols above,
+        each worker sends :math:`2 b (n - 1) / n + b P (n - 1)` bytes per step. The
+        running sum then takes :math:`b` bytes on each worker. With a `sketch`, this
+        argument is ignored.
       axis_name: Name of the worker axis.
 
     References:

@@ -37,10 +37,10 @@ def kernel_halving(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Chooses the order in which each worker visits its examples, partly at random.
 
-    The method is called kernel halving, or KH-SGD. Like `dj.d_grab`, it pairs
-    consecutive examples. It decides which example of each pair goes toward the front of
-    the next epoch's order, and which toward the back. Unlike in `dj.d_grab`, this
-    decision is partly random.
+    The method is called kernel halving, or KH-SGD. Use it like `dj.d_grab`. Both pair
+    consecutive examples, and decide which example of each pair goes toward the front of
+    the next epoch's order, and which toward the back. In kernel halving, this decision
+    is partly random.
 
     Let :math:`d` be the gradient of a pair's first example minus that of its second,
     and let :math:`u` be a uniform random number in :math:`[-1, 1]`. The workers share a

@@ -66,7 +66,7 @@ def local_tracking(
     Raises:
       ValueError: If `topology` is not connected, or if `topology.is_stable` is False,
         which means that gossip could change the workers' mean or increase their
-        variance. A doubly stochastic topology is always stable.
+        variance. A doubly stochastic topology without negative weights is stable.
 
     References:
       Liu, Lin, Koloskova & Stich, "Decentralized Gradient Tracking with Local Steps",

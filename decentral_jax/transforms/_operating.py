@@ -60,11 +60,10 @@ def operating_rates(
     the array needs one dimension for each axis. For example, if the workers form groups
     called hubs, as in `dj.multi_level`, the array has one row per hub. `dj.multi_level`
     can simulate hubs of unequal size by leaving some workers out of its averages. For
-    hubs of unequal size, the rows of `rates` may be lists of different lengths. The
-    longest row must have the full size of a hub, which is the size of the last axis in
-    `axis_name`. A shorter row is padded with the rate 1. The padded entries belong to
-    workers that `dj.multi_level` leaves out of its averages. The rates of these workers
-    thus do not affect the averages.
+    such hubs, the rows of `rates` may be lists of different lengths, like the rows of
+    `shares` in `dj.multi_level`. The longest row must have the full size of a hub,
+    which is the size of the last axis in `axis_name`. A shorter row is padded with the
+    rate 1. The rate of a worker that is left out does not affect the averages.
 
     Raises:
       ValueError: If a rate is outside (0, 1], or if the shape of `rates` does not match

@@ -75,7 +75,7 @@ def quasi_global_momentum(
       ValueError: If `learning_rate`, `momentum`, or `factor` is out of range.
       ValueError: If `topology` is not connected, or if `topology.is_stable` is False,
         which means that gossip could change the workers' mean or increase their
-        variance. A doubly stochastic topology is always stable.
+        variance. A doubly stochastic topology without negative weights is stable.
 
     References:
       Lin et al., "Quasi-Global Momentum: Accelerating Decentralized Deep Learning on
