@@ -181,10 +181,10 @@ def run(
         A last checkpoint is saved at the end of the run.
 
     Raises:
-      ValueError: If an argument is invalid, or inconsistent with the others. For
-        example, the error is raised if JAX cannot trace `gradient` with a worker's
-        first batch. It is also raised if `opt_state` or the checkpoint belongs to
-        another model.
+      TypeError, ValueError: If an argument is invalid, or inconsistent with the others.
+        For example, a `ValueError` is raised if JAX cannot trace `gradient` with a
+        worker's first batch, or if `opt_state` or the checkpoint belongs to another
+        model.
       ValueError: If all workers run out of batches before `num_gradients` gradients
         have been applied.
       RuntimeError: If a worker fails after `max_failures` replacements, or if writing a

@@ -107,9 +107,9 @@ class Peer:
       addresses: Host and port of each peer, such as "127.0.0.1:7000". The default is
         the comma-separated list in the environment variable `DECENTRAL_JAX_PEERS`.
       bind: Host and port to listen on, if they differ from the address at which other
-        peers reach this peer. With `bind=""`, the peer opens no port, and only makes
-        outgoing connections. Use `bind=""` only with `join`, which lets peers find each
-        other without a list of `addresses`.
+        peers reach this peer. If you pass both `join` and `bind=""`, the peer opens no
+        port, and only makes outgoing connections. Without `join`, `bind=""` has no
+        effect.
       staleness: Number of steps by which a neighbor's model may be out of date. With 0,
         the peer waits for its neighbors' models of the current step, until they arrive
         or `timeout` expires. With None, the peer does not wait for new models. From

@@ -249,13 +249,13 @@ class Site:
         In an exchange, the sites average their *changes*: the differences between their
         models and the common model. A change that arrives too late is left out of the
         average. Once enough sites have uploaded their changes, a round waits for the
-        rest for at most `grace` seconds (an argument of `Site`). A site that misses
-        this deadline logs a warning. The sites also leave out a change, with a warning,
-        if they find that it is damaged, contains NaN or infinity, or is far larger than
-        the other changes. The check for large changes applies only in rounds with at
-        least three changes that are finite and not zero. A site whose change was too
-        large or not finite continues from the common model, and discards the steps that
-        it took during the exchange.
+        rest for at most `grace` seconds (an argument of `Site`). A site that the
+        round has waited for in vain logs a warning. The sites also leave out a change,
+        with a warning, if they find that it is damaged, contains NaN or infinity, or is
+        far larger than the other changes. The check for large changes applies only in
+        rounds with at least three changes that are finite and not zero. A site whose
+        change was too large or not finite continues from the common model, and discards
+        the steps that it took during the exchange.
 
         Args:
           params: This site's parameters after the step.
