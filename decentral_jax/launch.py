@@ -119,14 +119,15 @@ def run(
     `KeyboardInterrupt` in each process, as if it ran alone. The other signals reach it
     as SIGTERM. A second signal kills all processes immediately.
 
-    Each process has `devices` CPU devices or GPUs. Peers and sites share GPUs if there
-    are too few; processes in lock-step then run on CPUs. With `sites`, processes do not
-    know of each other.
+    By default, the processes form one JAX job. With `peers` or `sites`, each process is
+    a job of its own, and only peers get each other's addresses. Each process has
+    `devices` CPU devices or GPUs. Peers and sites may share GPUs. A job that needs more
+    GPUs than the machine has runs on CPUs.
 
-    If a signal ends one of `peers` or `sites`, it is started again, up to `TRIES` times
-    in a row if it runs for less than `SOON` seconds. If it then fails, the others
-    continue without it. Processes have `grace` seconds to end on their own, for example
-    to save.
+    If a signal ends a peer or a site, the launcher restarts it. The others continue
+    without it if it then exits with an error, or if it ends within a minute of its
+    start six times in a row. When the launcher ends the processes, they have `grace`
+    seconds to exit on their own, for example to save.
 
     Returns:
       0 if all processes exit with 0; otherwise, the exit code of the first one that

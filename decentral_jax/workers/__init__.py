@@ -2,7 +2,7 @@
 
 `Workers(n)` places n workers on the available devices: one worker per device, several
 workers per device (folding), or all workers on one device. A step that is written for
-one worker runs unchanged in each layout and returns the same numbers.
+one worker runs unchanged in each layout and returns the same numbers, up to rounding.
 """
 
 from decentral_jax.workers._workers import Workers
