@@ -70,9 +70,9 @@ def check_method(
         messages of `tx` repeat every `k` steps, and `k` is above 26, the default is
         `2 * k + 2`. For example, a period of 50 gives 102 steps. If the messages follow
         no repeating pattern, `k` is instead the number of steps until `tx` has sent
-        each of its types of message at least once. For example, if compression begins
-        after 100 steps of warm-up, `k` is 101, and the default is 204 steps. To find
-        `k`, the check inspects the first 1,000 steps with `dj.communication_costs`.
+        each type of message that occurs in its first 1,000 steps. For example, if
+        compression begins after 100 steps of warm-up, `k` is 101, and the default is
+        204 steps.
 
     Raises:
       AssertionError: If the results of `tx` and `rule` differ or are not finite, or if

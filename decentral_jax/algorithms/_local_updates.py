@@ -392,7 +392,7 @@ def mll_sgd(
       rates: The probabilities :math:`p_i`, in (0, 1]. Pass one number for all workers,
         or a nested list with one row per hub and one number per worker.
       shares: The fraction of all data that each worker holds, as a nested list with one
-        row per hub. These fractions weight the workers' models in a hub's average. None
+        row per hub. These fractions weight the workers' models in the averages. None
         means equal fractions.
       seed: Seed for the random choice of which workers take a step in each tick.
       hub_axis: Name of the JAX axis that runs over the hubs.
