@@ -91,7 +91,7 @@ class ArcTopK:
 
 
 def _matrix(x: jax.Array) -> jax.Array:
-    return x.reshape(-1, x.shape[-1])
+    return jnp.asarray(x).reshape(-1, x.shape[-1])
 
 
 def arc_top_k(ratio: float, *, rank: int = 4) -> ArcTopK:

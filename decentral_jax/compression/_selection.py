@@ -35,7 +35,7 @@ class RandomBlock(Selection):
         if 2 * size > x.size:
             # The end of the block may be beyond the range of int32.
             positions = start.astype(jnp.uint32) + jnp.arange(size, dtype=jnp.uint32)
-            return x.reshape(-1)[positions % jnp.uint32(x.size)]
+            return jnp.asarray(x).reshape(-1)[positions % jnp.uint32(x.size)]
         # A smaller block: slices are cheaper than a gather.
         rows, count = _rows(x, size)
         window, first = _window(rows, start, count)
@@ -180,14 +180,15 @@ class RandomK(Selection):
 
     def compress(self, key: jax.Array, x: jax.Array) -> jax.Array:
         """Returns the entries that `key` selects, as a vector."""
-        return x.reshape(-1)[self._positions(key, x)]
+        return jnp.asarray(x).reshape(-1)[self._positions(key, x)]
 
     def replace(self, key: jax.Array, x: jax.Array, payload: jax.Array) -> jax.Array:
         """Returns `x` with the entries that `key` selects overwritten by `payload`.
 
         `payload` holds one value per selected entry, like the result of `compress`.
         """
-        return put(x.reshape(-1), self._positions(key, x), payload).reshape(x.shape)
+        flat = jnp.asarray(x).reshape(-1)
+        return put(flat, self._positions(key, x), payload).reshape(x.shape)
 
     def _positions(self, key: jax.Array, x: jax.Array) -> jax.Array:
         """Returns increasing positions in the flattened array, `[k]`."""

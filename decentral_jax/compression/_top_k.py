@@ -43,7 +43,7 @@ class TopK(Codec):
                 f"with {x.size} entries: pass a smaller k, a ratio, or "
                 "whole_model=True."
             )
-        flat = x.reshape(-1)
+        flat = jnp.asarray(x).reshape(-1)
         positions = _largest(jnp.abs(flat), k)
         return flat[positions], positions
 

@@ -568,3 +568,26 @@ def test_a_ratio_meant_to_be_whole_keeps_a_whole_share(sparsity):
     codec = C.top_k(ratio=1 / (1 - sparsity))
     values, _ = jax.eval_shape(codec.compress, None, jnp.ones(1000))
     assert values.size == round(1000 * (1 - sparsity))
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("compressor", [*PAYLOADS, C.random_block(1.5)], ids=str)
+def test_numpy_arrays_work_with_a_traced_key(compressor):
+    """NumPy cannot index its arrays by traced positions."""
+
+    def results(key, x):
+        exchange = WorkerAxis.bind("workers")
+        found = [compressor.average(key, [x], compressor.init([x]), exchange)]
+        if isinstance(compressor, C.Codec):
+            payload = compressor.compress(key, x)
+            found += [payload, compressor.decompress(key, payload, x)]
+        if isinstance(compressor, C.Selection):
+            found += [compressor.mask(key, x), compressor.replace(key, x, found[1])]
+        return found
+
+    def types(x):
+        one_worker = jax.vmap(lambda key, _: results(key, x), (None, 0), 0, "workers")
+        return jax.eval_shape(one_worker, KEY, jnp.zeros(2))
+
+    x = normal((12, 9))
+    assert types(x) == types(jnp.asarray(x))
