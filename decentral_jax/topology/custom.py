@@ -89,10 +89,11 @@ def _numbered(
     graph: "nx.Graph", nodes: Iterable[Hashable] | None
 ) -> dict[Hashable, int]:
     """Returns the worker index of each node."""
-    number = {node: i for i, node in enumerate(graph if nodes is None else nodes)}
-    if number.keys() != set(graph):
+    ordered = list(graph if nodes is None else nodes)
+    number = {node: i for i, node in enumerate(ordered)}
+    if number.keys() != set(graph) or len(ordered) != len(graph):
         raise ValueError(
-            f"nodes must be those of the graph, {list(graph)}, got {list(number)}: "
+            f"nodes must be those of the graph, {list(graph)}, got {ordered}: "
             "pass each of them once, in the order of the workers."
         )
     names, numbers = list(map(str, number)), list(map(str, range(len(graph))))

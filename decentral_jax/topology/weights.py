@@ -10,7 +10,8 @@ from decentral_jax.topology._checks import check_topology
 from decentral_jax.topology._matrices import fill_diagonal
 from decentral_jax.topology.core import Topology
 
-# Weights below this are zero up to the accuracy of the solver.
+# Weights, and differences of spectral gaps, below this are zero up to the accuracy of
+# the solver.
 NEGLIGIBLE = 1e-5
 
 
@@ -83,7 +84,15 @@ def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topol
     found = np.asarray(weights.value)
     matrix = np.zeros((n, n))
     matrix[i, j] = matrix[j, i] = np.where(found > NEGLIGIBLE, found, 0.0)
-    return Topology(fill_diagonal(matrix), f"{topology.name}.fastest_mixing")
+    name = f"{topology.name}.fastest_mixing"
+    fastest = Topology(fill_diagonal(matrix), name)
+    # The solver's inaccuracy can leave a worker a negative weight for its own value, as
+    # on a path. Some algorithms refuse that, so avoid it if the gap stays the same.
+    excess = np.maximum(matrix.sum(1), 1)
+    scaled = matrix / np.maximum.outer(excess, excess)
+    nonnegative = Topology(fill_diagonal(scaled), name)
+    is_as_fast = nonnegative.spectral_gap > fastest.spectral_gap - NEGLIGIBLE
+    return nonnegative if is_as_fast else fastest
 
 
 def reweighted(topology: Topology, shares: ArrayLike) -> Topology:

@@ -11,6 +11,7 @@ import decentral_jax as dj
 T = dj.topology
 RING, ONE_PEER = T.ring(8), T.one_peer_ring(8)
 HALVES = T.Topology(np.kron(np.eye(2), np.full((4, 4), 0.25)), "halves")
+NEGATIVE = T.Topology(0.6 - 0.8 * np.eye(3), "negative")
 CYCLE = nx.cycle_graph(4)
 DIRECTED_CYCLE = nx.DiGraph([(0, 1), (1, 2), (2, 0)])
 
@@ -105,6 +106,20 @@ GRAPHS = {
     "masked shares": (
         lambda: T.reweighted(T.ring(4), np.ma.masked_equal([1, 2, 3, 9], 9)),
         "ValueError: shares | masked | filled",
+    ),
+    "negative weights of a stable topology": (
+        lambda: T.check_topology(NEGATIVE, nonnegative=True),
+        "ValueError: topology must not have negative weights | negative: | Metropolis",
+    ),
+    "nonnegative weights whose columns do not sum to one": (
+        lambda: T.check_topology(
+            T.reweighted(RING, range(1, 9)), doubly_stochastic=False, nonnegative=True
+        ),
+        "ValueError: columns must sum to one | reweighted: | Metropolis",
+    ),
+    "repeated node": (
+        lambda: T.from_graph(CYCLE, nodes=[0, 1, 2, 3, 0]),
+        r"ValueError: nodes | got \[0, 1, 2, 3, 0\] | each of them once",
     ),
     "reweighted matrix": (
         lambda: T.reweighted(np.eye(2), [1, 2]),

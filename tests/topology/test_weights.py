@@ -53,6 +53,16 @@ def test_fastest_mixing_of_an_irregular_graph(lowest):
             assert max(values[-2], -values[0]) > fastest.second_eigenvalue - 1e-5
 
 
+@pytest.mark.parametrize("n", [5, 12, 16, 28])
+def test_fastest_mixing_of_a_path_has_no_negative_weights(n):
+    """The best weights are 1/2, which the solver can exceed."""
+    fastest = T.fastest_mixing(T.path(n))
+    assert fastest.is_doubly_stochastic
+    assert fastest.second_eigenvalue == pytest.approx(math.cos(math.pi / n), abs=1e-5)
+    shares = np.arange(1.0, n + 1)
+    np.testing.assert_allclose(shares @ T.reweighted(fastest, shares).matrix, shares)
+
+
 def test_an_exact_average_is_the_fastest():
     """It stays one all-reduce: the weights of a solver are only nearly equal."""
     complete = T.complete(5)
