@@ -170,12 +170,12 @@ def communication_cost(
     for sharded arrays. If `fn` contains a `jax.vmap` of your own, collectives over that
     `vmap`'s axis are not counted either, because they stay within one device.
 
-    On CPU, JAX's collectives send bfloat16 arrays as float32, so the real traffic for
-    such arrays is twice the count. To compute a mean without this doubling, give each
-    worker its own device, and call `dj.average(x, wire_dtype="bfloat16")`. That call
-    sends the bits of the values as 16-bit integers. If several workers share a device,
-    `dj.average` adds up their arrays on that device, and sends the sum in float32
-    despite `wire_dtype`.
+    On CPU, an all-reduce of bfloat16 arrays sends float32, so its real traffic is twice
+    the count. The same holds for other collectives that you call through `jax.lax`. To
+    compute a mean without this doubling, give each worker its own device, and call
+    `dj.average(x, wire_dtype="bfloat16")`. That call sends the bits of the values as
+    16-bit integers. If several workers share a device, `dj.average` adds up their
+    arrays on that device, and sends the sum in float32 despite `wire_dtype`.
 
     Args:
       fn: The function to measure. It can be a function that `dj.Workers.spmd` returned,

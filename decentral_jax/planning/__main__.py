@@ -1,9 +1,9 @@
 """Tests the network between machines, and says which algorithm suits it.
 
-Start `python -m decentral_jax.planning host0 host1` on each of these machines. The
-command names what keeps them apart, such as a closed port, runs JAX's first all-reduce
-between them, measures the links, and prints how to start training. Without machines, it
-does the same between two processes on this one.
+Start `python -m decentral_jax.planning host0 host1` on both host0 and host1. If they
+cannot connect, the command names the cause, such as a closed port. Otherwise, it runs
+an all-reduce, measures the links, and prints how to start training. If you name no
+machines, it tests two local processes, or the processes of the job that it runs in.
 
 `--step train:step` times a function of your own, `step()` in `train.py`, which takes a
 training step on one machine and returns the parameters. With it, or with `--parameters`
