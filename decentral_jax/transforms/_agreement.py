@@ -156,10 +156,10 @@ def _part_like(shared: optax.Params, params: optax.Params) -> optax.Params | Non
 
 
 def _squared_norm(tree: PyTree, dtype: jnp.dtype) -> jax.Array:
-    """Returns the sum of the squares of all entries."""
+    """Returns the sum of the squared magnitudes of all entries."""
     leaves = jax.tree.leaves(tree)
     stack, _ = stacked(leaves)
-    sums = [jnp.sum(wide(x) ** 2).astype(dtype) for x in stack(leaves)]
+    sums = [jnp.sum(jnp.abs(wide(x)) ** 2).astype(dtype) for x in stack(leaves)]
     return sum(sums, jnp.zeros([], dtype))
 
 

@@ -138,7 +138,7 @@ def _scale_by_amsgrad(
         gradient = jax.tree.map(wide, updates)
         mean = jax.tree.map(lambda m, g: _toward(m, g, b1), state.mean, gradient)
         square = jax.tree.map(
-            lambda v, g: _toward(v, g * g, b2), state.square, gradient
+            lambda v, g: _toward(v, _squared(g), b2), state.square, gradient
         )
         largest = jax.tree.map(jnp.maximum, state.largest, square)
         # The bias correction sqrt(1 - b2^k) / (1 - b1^k).
@@ -156,6 +156,11 @@ def _scale_by_amsgrad(
         return updates, ScaleByAmsgradState(count, mean, square, largest)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def _squared(x: jax.Array) -> jax.Array:
+    """Returns the squared magnitudes of real or complex entries, in their dtype."""
+    return (x * x.conj()).real.astype(x.dtype)
 
 
 def _toward(old: jax.Array, new: jax.Array, decay: float | jax.Array) -> jax.Array:

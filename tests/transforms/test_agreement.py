@@ -32,6 +32,16 @@ def test_agreement_of_noise_and_of_equal_changes(num_workers):
     np.testing.assert_array_equal(numbers["residual"], 0)
 
 
+def test_agreement_of_complex_changes():
+    tx = dj.measure_agreement(MEAN)
+
+    def step(change):
+        return dj.diagnostics(tx.update(change, tx.init(change))[1])
+
+    changes = jnp.array([[2j, 1 + 0j], [2j, -1 + 0j]])
+    close(jax.vmap(step, axis_name="workers")(changes)["agreement"], 4 / 5)
+
+
 @pytest.mark.parametrize("dtype", ["float32", "float16"])
 def test_the_residual_is_what_compression_holds_back(dtype):
     """The squares of these changes exceed the range of float16."""

@@ -289,6 +289,16 @@ def test_amsgrad_without_eps_leaves_entries_without_gradients():
     np.testing.assert_allclose(updates, [-0.1, 0.0], rtol=1e-4)
 
 
+def test_amsgrad_divides_complex_gradients_by_their_magnitude():
+    grads = jnp.array([1j, 3 + 4j, -2 + 1j])
+    tx = dj.amsgrad(0.1)
+    state = tx.init(grads)
+    for _ in range(2):
+        updates, state = tx.update(grads, state)
+        expected = -0.1 * np.asarray(grads) / np.abs(grads)
+        np.testing.assert_allclose(updates, expected, rtol=1e-4)
+
+
 def test_a_recorded_run_is_replayed(x64):
     """Replaying the trace of real threads gives their parameters, up to rounding."""
     n, ticks = 3, 60
