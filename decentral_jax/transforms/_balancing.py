@@ -40,9 +40,10 @@ def _products(xs: Leaves, ys: Leaves) -> jax.Array:
 def _sign(product: jax.Array, counts: jax.Array) -> jax.Array:
     """Returns 1 if the product with the running sum is not positive, and otherwise -1.
 
-    If the exact product is 0, rounding decides. A tolerance would not help, because the
-    running sum itself may consist of rounding errors. On data with exact ties, such as
-    few different gradients, orders can therefore differ between layouts.
+    The result is 0 if `counts` is False. If the exact product is 0, rounding decides. A
+    tolerance would not help, because the running sum itself may consist of rounding
+    errors. On data with exact ties, such as few different gradients, orders can
+    therefore differ between layouts.
     """
     return jnp.where(counts, jnp.where(product <= 0, 1, -1), 0).astype(product.dtype)
 

@@ -36,14 +36,16 @@ def checked(
 ) -> optax.GradientTransformationExtraArgs:
     """Constructs a transformation that checks what `init` and `update` receive.
 
-    Updates and parameters must have the shapes of the field `like` of the state, or of
-    each other if None. If the transformation `sends` messages, `active` tells that
-    `update` accepts missing workers, and `weighted` that it reads `worker_weight`. With
-    `allows_complex`, arrays may be complex, and their shapes are not compared.
-    `elementwise` tells that all entries of the parameters are treated alike, except by
-    an optimizer `on_leaves`, whose state is the field `inner` or `outer`, and by a
-    compressor in `average_compressed`, whose state is the field `memory`, or a codec in
-    `encoded_tree`.
+    `like` names a field of the state whose shapes updates and parameters must have. If
+    `like` is None, they must match each other. If the transformation `sends` messages,
+    `active` says that `update` accepts missing workers, and `weighted` says that it
+    reads `worker_weight`. With `allows_complex`, arrays may be complex, and their
+    shapes are not compared.
+
+    `elementwise` says that all entries of the parameters are treated alike. Three parts
+    of the transformation are exempt: an optimizer in `on_leaves`, whose state is the
+    field `inner` or `outer`; a compressor in `average_compressed`, whose state is the
+    field `memory`; and a codec in `encoded_tree`.
     """
     if elementwise:
         update_fn = on_stacks(update_fn, needs_params)

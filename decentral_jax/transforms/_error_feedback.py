@@ -54,9 +54,8 @@ SMALL_DETACH = 0.1
 class ResidualState(NamedTuple):
     """State of `error_feedback` with its default arguments.
 
-    This state is used whenever you leave the arguments `detach`, `period`, and
-    `evaluate` at their defaults. Every worker's parameters are then the shared model,
-    so the state needs no separate copy of that model.
+    With the defaults of `detach`, `period`, and `evaluate`, every worker's parameters
+    are the shared model, so the state needs no separate copy of that model.
     """
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
@@ -72,7 +71,7 @@ class ResidualState(NamedTuple):
 
 
 class DetachedState(NamedTuple):
-    """State of `error_feedback` if `detach` is above 0 or `period` is above 1."""
+    """State of `error_feedback` if `period > 1`, or `detach` is above 0 or an array."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
     # Shared model x, bitwise equal on all workers. Shaped like the parameters, in at
@@ -164,7 +163,9 @@ def error_feedback(
     Place this transformation after the optimizer, to compress the optimizer's updates.
     To compress gradients instead, place this transformation before the optimizer, and
     leave `detach`, `period`, and `evaluate` at their defaults. If any of these three
-    arguments differs from its default, you must pass `params` to `update`.
+    arguments differs from its default, you must pass `params` to `update`. A `detach`
+    that is a JAX array counts as above 0. To keep the default under
+    `optax.inject_hyperparams`, list "detach" in `static_args`.
 
     Besides the compressor's state, each worker stores either its residual or the shared
     model. Either one has the size of the parameters, and is in at least float32. The

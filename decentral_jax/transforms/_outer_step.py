@@ -11,8 +11,8 @@ from decentral_jax._core.numbers import PyTree, wide, with_dtypes_of
 def displacement(start: jax.Array, param: jax.Array) -> jax.Array:
     """Returns how far local steps have moved away from the common model `start`.
 
-    They began at `start`, rounded to the dtype of the parameters. The result has the
-    sign of a gradient, and at least float32.
+    The steps began at `start`, rounded to the dtype of the parameters. The result has
+    the sign of a gradient, and is in at least float32.
     """
     return wide(start.astype(param.dtype)) - wide(param)
 
@@ -26,9 +26,9 @@ def outer_step(
     """Returns the next common model, and the next state of the outer optimizer.
 
     Args:
-      update: That of the outer optimizer.
-      moved: Displacements, which it takes for gradients.
-      state: Its state.
+      update: The function `update` of the outer optimizer.
+      moved: Displacements, which the outer optimizer treats as gradients.
+      state: State of the outer optimizer.
       start: The common model.
     """
     change, new_state = update(moved, state, start)

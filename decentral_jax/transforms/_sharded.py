@@ -66,21 +66,22 @@ def sharded(
     different norm. `dj.storm` must also come before the wrapper, because it evaluates a
     second gradient at the previous step's parameters, and needs the whole arrays. The
     same holds for transformations such as `dj.d_grab`, which choose the order of the
-    training examples from whole gradients.
+    training examples from whole gradients. Do not skip updates inside the wrapper,
+    because each device would decide by itself whether to skip.
 
     `dj.sharded` normally raises an error if its optimizer contains
-    `optax.clip_by_global_norm`. It cannot detect this mistake if the clipping is inside
-    `optax.flatten`. The devices then silently clip by different norms. If an array is
-    not split, each device holds a copy of it, and the unequal clipping makes these
-    copies differ.
+    `optax.clip_by_global_norm`. It cannot detect this mistake if the clipping covers
+    only one array, or is inside `optax.flatten`. The devices then silently clip by
+    different norms. If an array is not split, each device holds a copy of it, and the
+    unequal clipping makes these copies differ.
 
     Raises:
       ValueError: If the workers were created without `inner` axes, or if `specs` does
         not fit the parameters or those axes.
       ValueError: If the optimizer contains any of these: `dj.storm`;
-        `optax.apply_if_finite`; an `optax.MultiSteps` that skips updates with a
-        `should_skip_update_fn`; or a transformation that orders examples, such as
-        `dj.d_grab`.
+        `optax.apply_if_finite`; an `optax.MultiSteps` whose `should_skip_update_fn`
+        returns arrays for logging, as `optax.skip_not_finite` does; or a transformation
+        that orders examples, such as `dj.d_grab`.
       ValueError: If `specs` splits any array, and the optimizer clips two or more
         arrays together with `optax.clip_by_global_norm`.
       ValueError: If `specs` splits the arrays in a way that the optimizer does not
