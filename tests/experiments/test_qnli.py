@@ -299,7 +299,8 @@ def test_command(run, model, tmp_path, monkeypatch):
     out = run(*COMMAND, *arguments)
     text = (out / "logistic_qnli.md").read_text("utf-8").partition("<!--")[0]
     facts = ["25% of its questions held out", "10 test pairs", "encoder model"]
-    facts += ["24 examples", "workers: 2;", "momentum 0.9", "epoch 3", "2 seeds"]
+    facts += ["24 training examples", "workers is 2,"]
+    facts += ["momentum 0.9", "epoch 3", "2 seeds"]
     assert [fact for fact in facts if fact not in text] == []
     rows = [line.split(" | ") for line in text.splitlines() if line.startswith("| D-")]
     assert [(row[0], row[-1]) for row in rows] == [
