@@ -75,8 +75,11 @@ def test_a_failing_gradient():
         shape = jax.ShapeDtypeStruct(batch.shape, batch.dtype)
         return x - jax.pure_callback(check, shape, batch)
 
+    def batches(worker):  # so few that the run needs those of both workers
+        return itertools.islice(endless(worker), 25)
+
     result = engine.run(
-        gradient, X, endless, optax.sgd(RATE), 40, num_workers=2, max_staleness=2
+        gradient, X, batches, optax.sgd(RATE), 40, num_workers=2, max_staleness=2
     )
     assert [worker for worker, _ in result.replaced] == [1]
     used = result.batch_indices[result.trace.workers == 1]
@@ -111,7 +114,8 @@ def test_unusable_batches_are_skipped():
     def batch(worker, index):
         return target(worker, index) if index not in bad else np.array([None, "a"])
 
-    sources = [Source(i, batch) for i in range(2)]
+    # Ten good batches each, so that a fast worker cannot do the other one's share.
+    sources = [itertools.islice(Source(i, batch), 10 + len(bad)) for i in range(2)]
     result = start(batches=sources.__getitem__, num_gradients=20, num_workers=2)
     assert len(result.replaced) == 2 * len(bad)
     np.testing.assert_allclose(result.params, replayed(result), rtol=1e-5)
@@ -203,7 +207,7 @@ def test_recreated_batches_that_are_shorter():
     assert "but 3 had been drawn" in str(caught.value.__cause__)
 
 
-def test_an_end_after_an_error_is_an_end():
+def test_an_end_after_an_error_is_an_end(caplog):
     """An iterator that continued after an error may end without another failure."""
 
     class Short(Source):
@@ -212,10 +216,10 @@ def test_an_end_after_an_error_is_an_end():
                 raise StopIteration
             return super().__next__()
 
-    sources = [Short(0, fails=lambda draw: draw == 2), Source(1)]
-    result = start(batches=sources.__getitem__, num_gradients=60, num_workers=2)
-    assert [worker for worker, _ in result.replaced] == [0]
-    assert np.bincount(result.trace.workers)[0] == 5
+    sources = [Short(0, fails=lambda draw: draw == 2), Short(1)]
+    with pytest.raises(ValueError, match="batches ended after 10 were applied"):
+        start(batches=sources.__getitem__, num_gradients=60, num_workers=2)
+    assert caplog.text.count("worker 0 failed") == 1
 
 
 def test_gradients_that_are_not_finite(caplog):

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 
 import jax
@@ -173,11 +174,16 @@ def test_a_resumed_asynchronous_run_replays(tmp_path):
 
 def test_refused_batches_are_not_drawn_again(tmp_path):
     """Also if their worker has had no gradient applied before the checkpoint."""
+    refused = threading.Event()
 
     def batches(worker):
         if worker == 0:
             yield X + np.float32(np.nan)
+            refused.set()
             time.sleep(0.5)
+        else:
+            yield X
+            refused.wait(60)
         yield from endless(worker, 0.02)
 
     run = functools.partial(
