@@ -277,6 +277,19 @@ def test_averages_are_equal_on_all_workers(compressor, layout):
         np.testing.assert_allclose(one.mean(0), replicated[0], rtol=1e-5, atol=atol)
 
 
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.parametrize("compressor", PAYLOADS, ids=str)
+def test_averages_keep_shapes_and_dtypes(compressor, dtype):
+    leaves = [jax.ShapeDtypeStruct((N, *shape), dtype) for shape in SHAPES.values()]
+
+    def mean(leaves):
+        axis, memory = WorkerAxis.bind("workers"), compressor.init(leaves)
+        return compressor.average(KEY, leaves, memory, axis)[1]
+
+    means = jax.eval_shape(jax.vmap(mean, axis_name="workers"), leaves)
+    assert [(x.shape, x.dtype) for x in means] == [(x.shape, x.dtype) for x in leaves]
+
+
 def test_rounding_errors_of_workers_cancel():
     """Each worker rounds at random with a key of its own."""
     x = np.linspace(0.1, 1, 64, dtype=np.float32)
