@@ -87,10 +87,10 @@ def accumulate(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Takes one step of an optimizer with the mean of `steps` gradients.
 
-    Each call of `update` is a micro-step. Let :math:`K` be `steps`. Let :math:`g_t` be
-    the gradient of micro-step :math:`t = 0, 1, \dots`, and let :math:`w_t` be the
-    weight of this gradient in the mean. The weight is 1, unless you pass a weight to
-    `update` as described below. The update is
+    Each call of `update` is a micro-step. Let :math:`K` be the argument `steps`. Let
+    :math:`g_t` be the gradient of micro-step :math:`t = 0, 1, \dots`, and let
+    :math:`w_t` be the weight of this gradient in the mean. The weight is 1, unless you
+    pass a weight to `update` as described below. The update is
 
     .. math::
        u_t = \begin{cases}

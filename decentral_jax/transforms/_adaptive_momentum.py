@@ -42,19 +42,20 @@ def adaptive_momentum(
     A worker's change is how far its local steps have moved its model. Suppose that Adam
     or Muon takes these steps. Roughly speaking, these optimizers divide a gradient by
     its magnitude, and noise increases that magnitude. If a worker's gradient is mostly
-    noise, this division shrinks the part of each step that follows the true gradient.
-    Steps on the mean gradient of all workers would make more progress, because that
-    gradient has less noise. Averaging the changes afterward reduces the noise, but does
-    not undo the shrinking. To make up for the shrinking, this transformation gradually
-    enlarges the mean change over several exchanges.
+    noise, the division thus shrinks the useful part of each step: the part along the
+    true gradient. If the optimizer used the mean gradient of all workers, which has
+    less noise, its steps would make more progress. Averaging the changes after the
+    local steps reduces the noise, but does not undo the shrinking. To make up for the
+    shrinking, this transformation gradually enlarges the mean change over several
+    exchanges.
 
     The argument `exchange` is a transformation that averages the changes over the
     workers. Let :math:`\bar d` be the mean change that it returns. The agreement
     :math:`\rho` says how similar the changes are. Without compression, it is about
-    :math:`1/n` if the changes are independent noise, and 1 if they are equal. This
-    transformation measures :math:`\rho` with `dj.measure_agreement`, and clips it to
-    :math:`[1/n, 1]`. At each exchange, this transformation computes an extra update
-    that enlarges the mean change. The lower the agreement, the larger the extra update.
+    :math:`1/n` if the changes are independent noise, and 1 if they are equal. At each
+    exchange, `dj.adaptive_momentum` measures :math:`\rho` with `dj.measure_agreement`,
+    and clips :math:`\rho` to :math:`[1/n, 1]`. It then computes an extra update that
+    enlarges the mean change. The lower the agreement, the larger the extra update.
     The momentum :math:`m` is a moving average of these extra updates. This average
     starts at 0, and the argument `momentum` sets its decay rate :math:`\beta`. The
     momentum :math:`m` is added to the mean change. Each exchange computes

@@ -179,8 +179,8 @@ def diagnostics(opt_state: optax.OptState) -> dict[str, jax.Array]:
       compression has held back earlier. The averaged change can then be larger than the
       workers' current changes, so the agreement can exceed 1.
     - "residual" says how much compression has held back, relative to the changes. For
-      example, 2 means that what a worker has not sent yet has about twice the norm of
-      its change.
+      example, 2 means that the norm of a worker's unsent updates is about twice the
+      norm of the worker's change.
 
     Both numbers are 0 before the first exchange. For their formulas, see
     `dj.measure_agreement`. For their healthy ranges with `dj.send_less`, see the page

@@ -66,12 +66,12 @@ def amsgrad(
     The optional `projection` :math:`P` maps parameters to the nearest allowed values.
     An example is
     `functools.partial(optax.projections.projection_box, lower=-1, upper=1)`. Use only
-    projections that limit each entry separately, as this one does. AMSGrad gives each
-    entry its own step size. For a set that couples the entries, such as a ball or a
-    simplex, the nearest point depends on how each entry is weighted in the distance.
-    The weights in this distance would have to match AMSGrad's step sizes, but
-    `projection` receives only the parameters. With a set that couples the entries,
-    training can therefore converge to a point other than the optimum.
+    projections that limit each entry separately, as this one does. Other projections,
+    such as one onto a ball or a simplex, can make training converge to a point other
+    than the optimum. The reason is that AMSGrad gives each entry its own step size. To
+    choose the right point in a ball or a simplex, a projection must weight the entries
+    according to these step sizes. But `projection` receives only the parameters, and
+    not the step sizes.
 
     Raises:
       ValueError: If a numeric argument is out of range.
@@ -179,7 +179,7 @@ def project(
 
     `optax.projections` has functions that can serve as :math:`P`. After an optimizer
     that scales each entry separately, such as Adam, use only projections that limit
-    each entry separately, such as clipping. `dj.amsgrad` explains why.
+    each entry separately, such as clipping. For the reason, see `dj.amsgrad`.
 
     Place this transformation last in a chain. The updated parameters are then in the
     set, up to rounding.

@@ -45,11 +45,12 @@ __all__ = [
 class AsynchronousState(NamedTuple):
     """State of `asynchronous`.
 
-    All fields except `waits_for` are equal on all workers. Below, x_j is the master's
-    model after j ticks. Normally, a worker computes its next gradient at the model that
-    the master held right after the worker's last gradient arrived. If the `trace` of
-    `dj.asynchronous` has artificial delays, the worker may use an older or a newer
-    model. The fields `recent` and `waits_for` are needed only for artificial delays.
+    All fields except `waits_for` are equal on all workers. A master holds the model,
+    and applies one worker's gradient per tick (one call of `update`). Below, x_j is the
+    master's model after j ticks. Normally, when a worker delivers a gradient, it gets
+    the master's new model, and computes its next gradient at that model. If the `trace`
+    of `dj.asynchronous` has artificial delays, the worker may get an older or a later
+    model instead. The fields `recent` and `waits_for` are needed only for such a trace.
     """
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number k of ticks so far
@@ -85,7 +86,7 @@ def asynchronous(
     *,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Replays asynchronous training, in which a master applies stale gradients.
+    r"""Simulates asynchronous training, in which a master applies stale gradients.
 
     The master holds the model, and the workers compute gradients for it. Each call of
     `update` is one tick, in which the gradient of one worker arrives. The master's
@@ -95,9 +96,9 @@ def asynchronous(
 
     .. math:: x_{k+1} = x_k + \operatorname{optimizer}(g_{w_k}(x_{k - \tau_k}))
 
-    The `trace`, from `dj.traces`, gives the worker :math:`w_k` and the staleness
-    :math:`\tau_k` of each tick. After the last tick of the trace, the parameters no
-    longer change.
+    The argument `trace` lists the worker :math:`w_k` and the staleness :math:`\tau_k`
+    of each tick. Create it with `dj.traces`. After the last tick of the trace, the
+    parameters no longer change.
 
     A worker's parameters are the iterate that it has last received from the master.
     Usually, the worker that has just delivered a gradient receives the newest iterate
@@ -270,7 +271,7 @@ def scale_by_staleness(
     r"""Divides each update by a number that grows with the gradient's staleness.
 
     The staleness :math:`\tau` is the number of steps by which the gradient is out of
-    date. With :math:`p` for `power`, the update :math:`u` becomes
+    date. Let :math:`p` be the argument `power`. The update :math:`u` becomes
 
     .. math:: u \leftarrow u / \max(1, \tau)^p
 
@@ -346,9 +347,9 @@ def delay_gradients(
 
     Use this transformation to study the effect of delays on a single model, without any
     workers. Place it first in a chain. If the largest delay is `D` steps, the state
-    holds `D + 1` gradients. A delayed gradient was computed in an earlier step, so both
-    its model and its batch are old. With `dj.asynchronous`, only the model is old, and
-    the batch is current.
+    holds `D + 1` gradients. A delayed gradient comes from the model and the batch of an
+    earlier step. With `dj.asynchronous`, in contrast, a gradient comes from an old
+    model and the current batch.
 
     `delay` is an integer of at least 0, or a sequence with one such integer per step,
     such as `dj.traces.uniform_delay(100, 1000).staleness`. A sequence repeats from its

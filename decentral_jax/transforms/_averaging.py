@@ -135,7 +135,7 @@ class ExchangeState(PeriodicAveragingState):
     """
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
-        """Returns `params`, so that `dj.eval_params` averages them as they are."""
+        """Returns `params` unchanged, for `dj.eval_params` to average over workers."""
         return params
 
 
@@ -159,9 +159,9 @@ def average_parameters(
 
     .. math:: \bar x = \frac1n \sum_j (x_j + u_j), \qquad x_i \leftarrow \bar x.
 
-    If you pass an outer optimizer as `outer`, the workers keep the common model
-    :math:`z` of the last exchange. The outer optimizer treats the difference
-    :math:`z - \bar x` as a gradient:
+    The common model :math:`z` is the model that all workers shared after the last
+    exchange. If you pass an optimizer as `outer`, this outer optimizer updates
+    :math:`z`, and treats the difference :math:`z - \bar x` as a gradient:
 
     .. math::
        z \leftarrow z + \mathrm{outer}(z - \bar x), \qquad x_i \leftarrow z.
@@ -236,9 +236,10 @@ def average_parameters(
         each part of the model is exchanged once every :math:`H` steps.
       outer: Optax optimizer that updates the common model :math:`z`. Its schedules
         count periods, not steps. It does not receive the keyword arguments that you
-        pass to `update`, because their values may differ between workers. A
-        schedule-free optimizer keeps a separate model for evaluation. `dj.eval_params`
-        can return that model only if you use neither `fragments` nor `exchange`.
+        pass to `update`, because their values may differ between workers. If `outer` is
+        a schedule-free optimizer, it keeps a separate model for evaluation.
+        `dj.eval_params` can return that model only if you use neither `fragments` nor
+        `exchange`.
       topology: Connected graph from `dj.topology`, or a schedule of graphs. Each period
         uses the next graph of a schedule. The mixing matrices must be doubly stochastic
         (rows and columns sum to 1). With None, an all-reduce averages over all workers.
@@ -252,8 +253,8 @@ def average_parameters(
       delay: Number of local steps between sending the parameters and adopting the
         result of the exchange. It must be below `period // fragments`. Adopting the
         result discards the progress of those steps, unless `blend` keeps a part of it.
-        Even with a long delay, the data is transferred within the first step of the
-        delay. The transfer can thus overlap with the computation of only one step. The
+        The network transfer always finishes within the first step of the delay.
+        The transfer can thus overlap with the computation of only one step. The
         section "Overlap with the gradient" of :doc:`Topologies </topologies>` says
         which hardware and settings allow this overlap. A `delay` above 1 only postpones
         the use of the result, so that you can study how late results affect training.

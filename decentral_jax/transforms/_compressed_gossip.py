@@ -48,8 +48,9 @@ class CompressedGossipState(NamedTuple):
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
     # This worker's public model: an approximation of its parameters, which the
     # neighbors build from the worker's compressed messages. In each step, the worker
-    # compresses the difference between its parameters and this field, sends the result,
-    # and adds it to this field. Shaped like the parameters, in at least float32.
+    # sends the compressed difference between its parameters and `public`, and adds that
+    # compressed difference to `public`. Shaped like the parameters, in at least
+    # float32.
     public: optax.Params
     # How far away the neighbors' public models are from this worker's, as a weighted
     # sum of differences: `sum_j W_ij (public_j - public_i)`, where i is this worker and
@@ -158,13 +159,16 @@ def compressed_gossip(
 
 
 class CompressedTrackingState(NamedTuple):
-    """State of `compressed_tracking`."""
+    """State of `compressed_tracking`.
+
+    A worker's tracker is its estimate of the mean gradient of all workers.
+    """
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
     # Public copy of this worker's tracker: an approximation that the neighbors build
-    # from the worker's compressed messages. In each step, the worker compresses the
-    # difference between its tracker and this field, sends the result, and adds it to
-    # this field. Shaped like the parameters, in at least float32.
+    # from the worker's compressed messages. In each step, the worker sends the
+    # compressed difference between its tracker and `public`, and adds that compressed
+    # difference to `public`. Shaped like the parameters, in at least float32.
     public: optax.Updates
     # How far away the neighbors' public copies are from this worker's, as a weighted
     # sum of differences: `sum_j W_ij (public_j - public_i)`, where i is this worker and
@@ -188,10 +192,10 @@ def compressed_tracking(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Replaces the gradient by a tracker, which workers send in compressed form.
+    r"""Estimates the mean gradient of all workers by gossip with compressed messages.
 
-    The tracker :math:`v_i` is worker :math:`i`'s estimate of the mean gradient of all
-    workers, as in `dj.track_gradients`. The public copy :math:`\hat v_i` is an
+    The estimate :math:`v_i` of worker :math:`i` is called its tracker, and replaces its
+    gradient, as in `dj.track_gradients`. The public copy :math:`\hat v_i` is an
     approximation of the tracker, built from the messages that the worker has sent so
     far. In each step, the worker sends the compressed difference between its tracker
     and the public copy, as `dj.compressed_gossip` does for parameters. Let
@@ -212,9 +216,9 @@ def compressed_tracking(
     and `dj.compressed_gossip` last. Give the two transformations different values of
     `seed`, so that their compressors draw different random numbers.
 
-    In this transformation, each worker sends at most `topology.max_degree` compressed
-    messages per step. Its state holds four trees of the size of the parameters, in at
-    least float32.
+    For `dj.compressed_tracking` alone, each worker sends at most `topology.max_degree`
+    compressed messages per step. The worker stores four trees, each of the size of the
+    parameters and in at least float32.
 
     References:
       Zhao et al., "BEER: Fast O(1/T) Rate for Decentralized Nonconvex Optimization with

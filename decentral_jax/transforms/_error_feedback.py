@@ -71,7 +71,10 @@ class ResidualState(NamedTuple):
 
 
 class DetachedState(NamedTuple):
-    """State of `error_feedback` if `period > 1`, or `detach` is above 0 or an array."""
+    """State of `error_feedback` if the workers' parameters can differ.
+
+    They can differ if `period > 1`, if `detach > 0`, or if `detach` is a JAX array.
+    """
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
     # Shared model x, bitwise equal on all workers. Shaped like the parameters, in at
@@ -81,8 +84,9 @@ class DetachedState(NamedTuple):
     # in at least float32. With some settings, the worker saves memory by computing the
     # residual as `(params - shared) / detach`. This field is then `()`.
     residual: optax.Params
-    # The argument `detach`, as a floating-point scalar. It is stored only if the field
-    # `residual` is `()`. Otherwise, the field `detach` is `()`.
+    # The argument `detach`, as a floating-point scalar, which the worker needs to
+    # compute its residual. If the worker stores its residual instead, this field is
+    # `()`.
     detach: jax.Array | tuple[()]
     # State of the compressor, equal on all workers.
     memory: PyTree
@@ -163,9 +167,9 @@ def error_feedback(
     Place this transformation after the optimizer, to compress the optimizer's updates.
     To compress gradients instead, place this transformation before the optimizer, and
     leave `detach`, `period`, and `evaluate` at their defaults. If any of these three
-    arguments differs from its default, you must pass `params` to `update`. A `detach`
-    that is a JAX array counts as above 0. To keep the default under
-    `optax.inject_hyperparams`, list "detach" in `static_args`.
+    arguments differs from its default, you must pass `params` to `update`. A JAX array
+    never counts as the default of `detach`, even if it is 0. `optax.inject_hyperparams`
+    turns `detach` into such an array, unless you list "detach" in `static_args`.
 
     Besides the compressor's state, each worker stores either its residual or the shared
     model. Either one has the size of the parameters, and is in at least float32. The

@@ -30,13 +30,13 @@ class ErrorResetState(NamedTuple):
     """State of `error_reset`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
-    # Shared model: this worker's parameters minus its error. It is bitwise equal on all
-    # workers. Shaped like the parameters, in at least float32.
+    # Shared model, bitwise equal on all workers: this worker's parameters minus its
+    # accumulated compression error. Shaped like the parameters, in at least float32.
     shared: optax.Params
     # This worker's error: the part of its updates that compression has left out. The
     # workers have not averaged this part yet. Shaped like the parameters, in at least
-    # float32. The error is stored only if some parameters are in half precision.
-    # Otherwise, this field is `()`.
+    # float32. If no parameter is in half precision, the error is not stored, and this
+    # field is `()`.
     error: optax.Params
     # States of `compressor` and of `reset_compressor`, equal on all workers.
     memory: tuple[PyTree, PyTree]

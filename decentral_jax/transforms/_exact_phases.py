@@ -20,10 +20,10 @@ class ExactPhasesState(NamedTuple):
     """State of `exact_phases`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of iterations so far
-    # The phase's mean gradient, as far as it has been computed. Each of the first
-    # `rounds` iterations of a phase adds this worker's gradient, divided by `rounds`.
-    # In the remaining iterations of the phase, the workers gossip this value. Shaped
-    # like the parameters, in at least float32.
+    # The mean gradient for the optimizer's next step, as far as it has been computed.
+    # The worker first adds up R of its own gradients, each divided by R, where R is the
+    # argument `rounds`. The workers then average their results by gossip. Shaped like
+    # the parameters, in at least float32.
     average: optax.Updates
     # State of the wrapped optimizer.
     inner: optax.OptState
@@ -69,13 +69,12 @@ def exact_phases(
     Start all workers from the same parameters. They then take the same steps, up to
     rounding. If the parameters are in float32, the workers average only their
     gradients, and never their models. Rounding errors can therefore slowly move the
-    models apart. In half precision, the models could move apart much faster. Each phase
+    models apart. In half precision, rounding errors are much larger. Each phase
     therefore ends with an additional gossip round for any half-precision parameters.
-    This additional round must preserve the mean of the workers' models, which the
-    mixing matrix of `topology` does not guarantee. The round therefore uses its own
-    weights: two neighbors give each other's model the weight :math:`1 / (1 + d)`. Here
-    :math:`d` is the number of neighbors of whichever worker has more. These weights are
-    called Metropolis weights.
+    This round must preserve the mean of the workers' models. The mixing matrix of
+    `topology` might change that mean, so the round uses Metropolis weights instead. If
+    two neighboring workers have :math:`a` and :math:`b` neighbors, each gives the
+    other's model the weight :math:`1 / (1 + \max(a, b))`.
 
     Avoid optimizers such as Lion, which reduce each entry of the update to its sign.
     Rounding can give an entry near 0 opposite signs on two workers, which then step in

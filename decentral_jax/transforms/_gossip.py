@@ -135,8 +135,8 @@ class ExactDiffusionState(NamedTuple):
     # Shaped like the parameters, in at least float32.
     correction: optax.Params
     # Mean of the workers' models at the last exchange. Shaped like the parameters, in
-    # at least float32. The mean is stored only if `topology` is None or a complete
-    # graph with equal weights. Otherwise, this field is `()`.
+    # at least float32. The mean is stored if `topology` is None or a complete graph
+    # with equal weights. With any other topology, this field is `()`.
     mean: optax.Params
 
     @property
@@ -163,7 +163,7 @@ def exact_diffusion(
 
     If the workers' data differ, plain gossip with a constant learning rate usually
     converges to a point other than the optimum. This transformation offers two methods
-    that remove this bias for SGD: exact diffusion, also known as D2, and EXTRA. Let
+    that remove this bias for SGD: exact diffusion (also known as D2) and EXTRA. Let
     :math:`x_t` be the workers' parameters in step :math:`t`, :math:`u_t` their incoming
     updates, and :math:`W` the mixing matrix. The argument `order` chooses the method:
 
@@ -208,10 +208,9 @@ def exact_diffusion(
 
     To average over all workers with an all-reduce, pass None as `topology`, or a
     complete graph with equal weights. Besides its correction, each worker then stores
-    the mean model of the last exchange. Without `wire_dtype`, the all-reduce sends at
-    least float32 values, which doubles the bytes for half-precision parameters. If you
-    combine the all-reduce with `wire_dtype`, all workers must start from the same
-    parameters.
+    the mean model of the last exchange. Without `wire_dtype`, the all-reduce sends
+    half-precision parameters as float32, which doubles their bytes. If you combine the
+    all-reduce with `wire_dtype`, all workers must start from the same parameters.
 
     References:
       See `dj.d2` and `dj.scaffold`; Yuan et al., "Exact Diffusion for Distributed

@@ -182,19 +182,21 @@ def d_grab(
     first pair of worker 1, and so on. It continues with the workers' second pairs in
     the same way. `update` returns the mean gradient over all workers.
 
-    Let :math:`n` be the number of workers. By default, :math:`r` is cut into :math:`n`
-    slices, and each worker holds one of them, so no central server is needed. Let
-    :math:`d_1, d_2, \dots` be the gradient differences of all workers' pairs in a step.
-    Each worker cuts its own differences into :math:`n` slices, too, and sends each
-    slice to the worker that holds the matching slice of :math:`r`. From the slices that
-    it now holds, each worker computes its share of the inner products
-    :math:`\langle d_i, d_j \rangle` and :math:`\langle r, d_i \rangle`. An all-reduce
-    adds up these shares. The sign of :math:`\langle r, d_i \rangle` tells whether
-    :math:`r + d_i` or :math:`r - d_i` has the smaller norm. The products
-    :math:`\langle d_i, d_j \rangle` tell how :math:`\langle r, d_i \rangle` changes
-    when an earlier difference :math:`d_j` is added to :math:`r` or subtracted from it.
-    All workers reach the same decisions, and each worker updates its slice of
-    :math:`r`.
+    Let :math:`d_1, d_2, \dots` be the gradient differences of all workers' pairs in a
+    step. Balancing them requires only inner products. The sign of
+    :math:`\langle r, d_i \rangle` tells whether :math:`r + d_i` or :math:`r - d_i` has
+    the smaller norm. When an earlier difference :math:`d_j` is added to :math:`r` or
+    subtracted from it, :math:`\langle r, d_i \rangle` changes by
+    :math:`\pm \langle d_i, d_j \rangle`.
+
+    The :math:`n` workers compute these inner products without a central server. By
+    default, the vector :math:`r` is cut into :math:`n` slices, and each worker holds
+    one of them. Each worker cuts its own differences into :math:`n` slices, too, and
+    sends each slice to the worker that holds the matching slice of :math:`r`. Each
+    worker then computes the inner products of its slices of :math:`r, d_1, d_2, \dots`
+    with each other. An all-reduce adds up the workers' results, which gives the inner
+    products of the whole vectors. All workers thus reach the same decisions, and each
+    worker updates its slice of :math:`r`.
 
     Suppose that the gradients are in float32, and that one gradient takes :math:`b`
     bytes. Suppose also that each worker has its own device, and :math:`P` pairs per
@@ -208,24 +210,23 @@ def d_grab(
       num_workers: Number of workers :math:`n`.
       odd_batches: Whether a step may have an odd number of examples, as in
         `dj.pair_balance`. With True, an unpaired gradient waits for the next step. That
-        step can thus have one extra pair. Every message reserves space for an extra
-        pair. In the formulas for the bytes sent, :math:`P` is then
+        step can thus have one extra pair, so the messages of every step leave room for
+        one. In the formulas for the bytes sent, :math:`P` is then
         `batch_size // 2 + 1`. Here `batch_size` is the number of examples per worker
         and step.
       sketch: If this is a number :math:`k`, a random projection first shortens each
         gradient difference to :math:`k` entries. The projection preserves inner
         products only on average, so the resulting example orders can differ from those
-        with `sketch=None`. With a sketch, and with the assumptions and symbols above,
-        each worker sends :math:`2 b (n - 1) / n + 4 k P (n - 1)` bytes per step. The
+        with `sketch=None`. With the projection, and under the assumptions above, each
+        worker sends :math:`2 b (n - 1) / n + 4 k P (n - 1)` bytes per step. The
         running sum then takes :math:`4 k` bytes on each worker.
       gathered: Whether every worker receives all gradient differences in full, and
-        decides by itself whether to add each to the running sum or subtract it. This
-        variant exists for comparison with the default, which uses slices. The two
-        variants give the same orders, unless rounding flips the sign of an inner
-        product that is nearly 0. With True, and with the assumptions and symbols above,
-        each worker sends :math:`2 b (n - 1) / n + b P (n - 1)` bytes per step. The
-        running sum then takes :math:`b` bytes on each worker. With a `sketch`, this
-        argument is ignored.
+        balances all of them by itself. This variant exists for comparison with the
+        default, which uses slices. The two variants give the same orders, unless
+        rounding flips the sign of an inner product that is nearly 0. With True, and
+        under the assumptions above, each worker sends
+        :math:`2 b (n - 1) / n + b P (n - 1)` bytes per step. The running sum then takes
+        :math:`b` bytes on each worker. If you set `sketch`, `gathered` is ignored.
       axis_name: Name of the worker axis.
 
     References:
