@@ -65,9 +65,10 @@ class Collective:
     pairs: frozenset[tuple[int, int]] = field(default=frozenset(), compare=False)
 
     def plus(self, other: "Collective") -> "Collective":
-        """Returns a copy with the `count` and `bytes_sent` of `other` added.
+        """Returns a `Collective` with the combined traffic of this one and `other`.
 
-        The copy has the `pairs` of both objects. Both must have the same kind and axis.
+        Its `count` and `bytes_sent` are sums, and its `pairs` are the union of both
+        sets. `other` must have the same `kind` and `axis` as this object.
         """
         count, sent = self.count + other.count, self.bytes_sent + other.bytes_sent
         pairs = self.pairs | other.pairs
@@ -83,9 +84,9 @@ class CommunicationCost:
     print a `CommunicationCost`, you get a table.
 
     Attributes:
-      collectives: The traffic in detail, as `Collective` objects. There is one object
-        per kind of operation and axis, such as one for the all-reduces over the axis
-        "workers".
+      collectives: The traffic in detail, as `Collective` objects. Each object covers
+        all operations of one kind over one axis, such as all the all-reduces over the
+        axis "workers".
       is_exact: False if the numbers of bytes and collectives are only estimates, which
         happens in three cases. If a `while` loop contains a collective, only one
         iteration of the loop is counted. If the traffic depends on a condition that
@@ -159,8 +160,8 @@ def communication_cost(
     For a collective among `n` workers, with an array of `b` bytes per worker, each
     worker is counted as sending:
 
-    - `2 b (n - 1) / n` bytes in an all-reduce (`psum`, `pmax`, ...), which is what the
-      usual ring algorithm sends;
+    - `2 b (n - 1) / n` bytes in an all-reduce (`psum`, `pmax`, ...), assuming the usual
+      method, which passes slices of the array around a ring of workers;
     - `b` bytes in a `ppermute`, even if the permutation does not list this worker as a
       sender;
     - `b (n - 1)` bytes in an `all_gather`;
@@ -171,21 +172,21 @@ def communication_cost(
     `vmap`'s axis are not counted either, because they stay within one device.
 
     On CPU, an all-reduce of bfloat16 arrays sends float32, so its real traffic is twice
-    the count. The same holds for other collectives that you call through `jax.lax`. To
-    compute a mean without this doubling, give each worker its own device, and call
-    `dj.average(x, wire_dtype="bfloat16")`. That call sends the bits of the values as
-    16-bit integers. If several workers share a device, `dj.average` adds up their
-    arrays on that device, and sends the sum in float32 despite `wire_dtype`.
+    the count. The other collectives of `jax.lax` also send bfloat16 arrays as float32.
+    To compute a mean without this doubling, give each worker its own device, and call
+    `dj.average(x, wire_dtype="bfloat16")`. That call really sends 16 bits per value. If
+    several workers share a device, however, `dj.average` adds up their arrays on that
+    device, and sends the sum in float32 despite `wire_dtype`.
 
     Args:
       fn: The function to measure. It can be a function that `dj.Workers.spmd` returned,
         or one that contains `jax.shard_map` or `jax.pmap`. It can also be a plain step
-        for one worker, without `spmd`. For a function from `spmd`, the result includes
-        messages between workers that share a device.
+        for one worker, without `spmd`. For a function from `spmd`, messages are counted
+        as if each worker had its own device, even if some workers share one.
       *args: Arguments of `fn`. A `jax.ShapeDtypeStruct` can stand for an array. JAX
         traces these arguments, as `jax.jit` would. If `fn` needs a topology, a string,
-        or a Python flag, bind that argument with `functools.partial`. For a function
-        from `spmd`, pass its static arguments as usual.
+        or a Python flag, bind that argument with `functools.partial`. If `fn` comes
+        from `spmd`, you can pass its static arguments directly, without binding them.
       axis_sizes: Maps the name of each worker axis to its size, as `Workers.sizes`
         does. Pass it if `fn` is a step for one worker.
       inner: How one worker's devices are arranged, such as `{"fsdp": 2}` for two

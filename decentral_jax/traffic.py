@@ -43,9 +43,9 @@ class CommunicationCosts(Sequence[CommunicationCost]):
 
     Attributes:
       steps: One cost per step, beginning with the first step.
-      period: Number of steps after which the traffic repeats, including who sends to
-        whom. It is None if the traffic does not repeat within 65,536 steps. It is also
-        None if the traffic repeats only after an initial phase, such as a warm-up.
+      period: Number of steps after which the traffic repeats, with the same senders and
+        receivers. It is None if the traffic does not repeat within 65,536 steps, or
+        repeats only after an initial phase, such as a warm-up.
     """
 
     steps: tuple[CommunicationCost, ...]
@@ -149,8 +149,8 @@ def communication_costs(
 
     Raises:
       ValueError: If `steps` is None, and the traffic does not repeat within 65,536
-        steps. The pattern must repeat from the first step on, so pass `steps` if the
-        traffic changes after a warm-up.
+        steps. Traffic that repeats only after a warm-up raises this error, too. To
+        avoid the error, pass `steps`.
 
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp

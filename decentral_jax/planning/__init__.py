@@ -1,8 +1,8 @@
 """Predicts how long a training step takes on your network, before you train.
 
-The prediction adds the time of communication to the time of computation, which you
-provide. The time of communication follows from the speed of the network, and from the
-bytes that `dj.communication_costs` counts. For some algorithms, it also includes the
+You provide the time of computation, and the prediction adds the time of communication.
+The time of communication follows from the speed of the network, and from the bytes that
+`dj.communication_costs` counts. For some algorithms, the prediction also includes the
 time for compression, as described under `PlannedStep`.
 """
 

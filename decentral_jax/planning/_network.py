@@ -21,8 +21,8 @@ class Network:
       num_workers: Number of workers. You need to pass it only if `bandwidth` and
         `latency` are both numbers.
       measured: A dictionary of timings, which `dj.planning.measure` fills in. The keys
-        "all-reduce", "all-gather", and "all-to-all" are for the collectives with these
-        names. The key "sign" is for compressing an array to one bit per entry, and
+        "all-reduce", "all-gather", and "all-to-all" are for these three collective
+        operations. The key "sign" is for compressing an array to one bit per entry, and
         decompressing it. Each value is a pair `(seconds, speed)`. `seconds` is the time
         that the operation takes on an almost empty array. `speed` is the number of
         bytes that a worker sends per second. For "sign", `speed` is the number of bytes
@@ -85,14 +85,13 @@ class Network:
         """Returns the seconds that the traffic of a `dj.Collective` takes.
 
         A `Collective` of the kind "ppermute" can include several messages per worker.
-        Each worker is assumed to send its messages one after another, and also to
-        receive them one after another. The worker that needs longest determines the
-        result.
+        Each worker is assumed to send only one message at a time, and to receive only
+        one at a time. The result is the time of the worker that finishes last.
 
-        For any other kind of collective, this method looks for a timing of that kind in
-        the attribute `measured`. If there is none, the workers are assumed to form a
-        ring in the order of their indices, and the slowest link of that ring determines
-        the time.
+        For other collectives, such as an all-reduce, this method uses the timing in the
+        attribute `measured`. Without such a timing, it assumes that messages travel
+        around a ring, from worker 0 to worker 1, and so on. The slowest link of that
+        ring then determines the time.
         """
         n, count = self.num_workers, collective.count
         if n == 1 or not count:

@@ -50,25 +50,22 @@ class PlannedStep:
     """The predicted cost of one algorithm: one row of a `Plan`.
 
     The attributes `state`, `call`, and `loss` are filled in only if you pass
-    `num_steps`, `optimizer`, or `different_data=True` to `dj.planning.plan`. Otherwise,
-    they are 0 or empty.
+    `num_steps`, `optimizer`, or `different_data=True` to `dj.planning.plan`. If you
+    pass none of these, `state` is 0, and `call` and `loss` are empty.
 
     Attributes:
       name: Name of the algorithm.
       bytes_sent: Bytes sent per worker per step, on average.
       exchange: Seconds of communication per step, on average. For `dj.send_less` and
         "1-bit DiLoCo" (DiLoCo with one bit per parameter), this number includes an
-        estimate of the time for compression. `dj.planning.measure` times the
-        compression, and stores the result in the `Network` that it returns. If you pass
-        a `Network` without this timing to `dj.planning.plan`, the estimate is 0. If you
-        pass the argument `algorithms` to `dj.planning.plan`, compression time is not
-        included.
-      seconds: Seconds per step: the time of computation plus `exchange`. The one
-        exception is "streaming DiLoCo", a variant of DiLoCo that can communicate while
-        it computes. If you call `dj.planning.plan` on a TPU, the plan assumes that
-        streaming DiLoCo communicates while it computes. Its `seconds` is then less than
-        the time of computation plus `exchange`. On other devices, this exception does
-        not apply.
+        estimate of the time for compression. The estimate uses a timing that
+        `dj.planning.measure` stores in the `Network`. If your `Network` lacks this
+        timing, the estimate is 0. If you pass your own `algorithms` to
+        `dj.planning.plan`, compression time is never included.
+      seconds: Seconds per step: the time of computation plus `exchange`. There is one
+        exception. If you call `dj.planning.plan` on a TPU, the plan assumes that the
+        algorithm "streaming DiLoCo" communicates while it computes. For that algorithm,
+        `seconds` is then less than this sum.
       state: Bytes of optimizer state per worker. If you passed no optimizer to
         `dj.planning.plan`, this number assumes plain SGD.
       call: Python code that constructs the algorithm. In it, the name `optimizer`
@@ -78,9 +75,8 @@ class PlannedStep:
         suits plain SGD, but not Adam. To get code that suits Adam, pass `optimizer`.
       loss: How much higher the final test loss was with this algorithm than with an
         all-reduce, in this library's experiments with small language models. A range,
-        such as "+0.5 to +2.8%", gives the smallest and the largest increase among these
-        experiments' tasks. For algorithms other than `dj.send_less`, this string is
-        empty.
+        such as "+0.5 to +2.8%", gives the smallest and the largest increase in these
+        experiments. For algorithms other than `dj.send_less`, this string is empty.
     """
 
     name: str
@@ -104,15 +100,15 @@ class Plan(Sequence[PlannedStep]):
 
     Attributes:
       steps: One prediction per algorithm. If you passed `algorithms` to
-        `dj.planning.plan`, the predictions are in the same order. Otherwise, the order
-        is fixed, and begins with the all-reduce. If the plan gives advice, its
-        predictions for `dj.send_less` are in the attribute `advice`, not in `steps`.
+        `dj.planning.plan`, the predictions follow the order of that mapping. Otherwise,
+        the order is fixed, and begins with the all-reduce. If the plan gives advice,
+        its predictions for `dj.send_less` are in the attribute `advice`, not here.
       recommended: Name of the first algorithm in `steps` that is fast enough. An
         algorithm is fast enough if a training step takes at most 10% longer than its
         computation alone. If no algorithm is fast enough, the fastest one is
-        recommended. This choice considers only time. If the plan gives advice, use the
-        Python code in `Plan.call` instead, because the advice also takes the loss into
-        account.
+        recommended. This choice considers only time. If the plan gives advice, ignore
+        `recommended`, and use the algorithm in `Plan.call`, which is chosen by both
+        time and loss.
       left_out: Pairs `(name, reason)` for the algorithms that the plan considered, but
         left out. An algorithm may reject your optimizer or your parameters, for example
         because a leaf is too large. An algorithm is also left out if your run is too
@@ -210,10 +206,10 @@ def plan(
     - With none of these arguments, the plan compares the time per step of seven
       preselected algorithms, such as the all-reduce and local SGD.
 
-    Unless you describe your run, the plan does not consider how well the algorithms
-    would train your model. Every plan leaves out unsuitable algorithms, such as those
-    that do not accept your parameters. If you pass `num_steps`, the plan also leaves
-    out algorithms that would make too few exchanges in a run of that length.
+    In the last two cases, the plan does not consider how well the algorithms would
+    train your model. Every plan leaves out unsuitable algorithms, such as those that do
+    not accept your parameters. If you pass `num_steps`, the plan also leaves out
+    algorithms that would make too few exchanges in a run of that length.
     `Plan.left_out` names each algorithm that was left out, and gives the reason.
 
     Args:
@@ -229,9 +225,9 @@ def plan(
         `different_data=True`.
       steps: Number of steps over which the plan averages each algorithm's traffic and
         time per step. It is not the length of your run, which is `num_steps`. By
-        default, the plan uses each algorithm's period, the number of steps after which
-        its traffic repeats. You must pass `steps` for an algorithm that has no period,
-        such as one whose traffic changes after a warm-up.
+        default, the plan uses the number of steps after which the algorithm's traffic
+        repeats. You must pass `steps` if the traffic does not repeat from the start,
+        for example because it changes after a warm-up.
       num_steps: Number of steps of your training run. If you omit it, the plan assumes
         that the run is long enough for every algorithm.
       different_data: Whether each worker holds its own kind of data, such as its own

@@ -18,8 +18,8 @@ def check_topology(
       topology: The topology or schedule to check.
       doubly_stochastic: Whether to require that gossip preserves the mean of the
         workers' values, and never increases their variance; see `Topology.is_stable`.
-        Every row and every column of the mixing matrix must sum to one. Some matrices
-        with negative weights pass this check.
+        To pass, every row and every column of the mixing matrix must sum to one.
+        Despite the option's name, some matrices with negative weights pass.
       nonnegative: Whether to require that no weight is negative, and that every row and
         every column sums to one. This option is stricter than the option
         `doubly_stochastic`, which allows some negative weights.

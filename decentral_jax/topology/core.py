@@ -37,8 +37,8 @@ class Topology:
       matrix: The mixing matrix `W`, a read-only float64 array of shape `[n, n]`. Row
         `i` holds the weights that worker `i` applies to each worker's value. Either
         every row or every column must sum to one, or both, with a tolerance of 1e-6.
-        The constructor corrects deviations within this tolerance, so that the sums are
-        one up to float64 rounding.
+        If the sums are off by at most 1e-6, the constructor adjusts the weights so that
+        the sums are exactly one, apart from float64 rounding.
       name: Name of the topology in `repr` and in plots.
 
     Example:
@@ -142,8 +142,8 @@ class Topology:
         Suppose that no weight is negative, and that every row and every column sums to
         one. Then a smaller `second_eigenvalue` means that the workers agree sooner. For
         example, 0.8 means that, in the long run, each round brings the workers' values
-        about 20% closer to their mean. This rate holds for the worst starting values.
-        With other starting values, the workers may agree sooner.
+        about 20% closer to their mean. This is the worst case: depending on the values
+        that the workers start with, they may agree sooner.
         """
         if self.num_workers == 1:
             return 0.0
@@ -178,7 +178,7 @@ class Topology:
     def max_degree(self) -> int:
         """Largest number of neighbors that any one worker sends to or receives from.
 
-        Sending and receiving are counted separately, and the larger count is used.
+        For a worker that sends to 3 neighbors and receives from 1, the number is 3.
         """
         off_diagonal = (self.matrix != 0) & ~np.eye(self.num_workers, dtype=bool)
         return int(max(off_diagonal.sum(0).max(), off_diagonal.sum(1).max()))
@@ -309,7 +309,7 @@ class TopologySchedule:
     def max_degree(self) -> int:
         """Largest number of neighbors of any worker in any round.
 
-        Sending and receiving are counted separately, and the larger count is used.
+        For a worker that sends to 3 neighbors and receives from 1, the number is 3.
         """
         return max(topology.max_degree for topology in self.topologies)
 
@@ -356,19 +356,19 @@ class TopologySchedule:
 
     @functools.cached_property
     def second_eigenvalue(self) -> float:
-        r"""The factor by which gossip shrinks the distance from the mean, per round.
+        r"""The factor by which a round shrinks the differences between workers' values.
 
         For example, 0.8 means that each round brings the workers' values about 20%
-        closer to their mean. This rate is an average over the rounds of a period, for
-        the worst starting values. A smaller factor means that the workers agree sooner.
+        closer to their mean. This rate is an average over the rounds of a period. It
+        assumes the starting values that take longest to agree. A smaller factor means
+        that the workers agree sooner.
 
         Suppose that this schedule cycles through :math:`P` mixing matrices
         :math:`W_1, \dots, W_P` that are doubly stochastic: no weight is negative, and
         every row and every column sums to one. Let :math:`11^T/n` be the matrix whose
-        entries are all :math:`1/n`, for :math:`n` workers. Together, the :math:`P`
-        rounds multiply the values' distance from their mean by at most the largest
-        singular value of :math:`W_P \cdots W_1 - 11^T/n`. The factor per round is the
-        :math:`P`-th root of this bound:
+        entries are all :math:`1/n`, for :math:`n` workers. The factor for all :math:`P`
+        rounds together is the largest singular value of
+        :math:`W_P \cdots W_1 - 11^T/n`. The factor per round is its :math:`P`-th root:
 
         .. math:: \|W_P \cdots W_1 - 11^T/n\|_2^{1/P}
 
@@ -377,8 +377,8 @@ class TopologySchedule:
         If one of the matrices is not doubly stochastic, gossip might not converge to
         the mean. For a schedule with such a matrix, the factor is
         :math:`|\lambda_2|^{1/P}`, where :math:`\lambda_2` is the eigenvalue of
-        :math:`W_P \cdots W_1` with the second largest absolute value. In either case,
-        the factor is capped at 1.
+        :math:`W_P \cdots W_1` with the second largest absolute value. With both
+        formulas, the factor is capped at 1.
         """
         matrices = [topology.matrix for topology in self.topologies]
         if self.is_column_stochastic:
@@ -404,8 +404,8 @@ class TopologySchedule:
     def lazy(self, kappa: float) -> "TopologySchedule":
         """Returns a schedule in which each worker keeps more of its own value.
 
-        It applies `Topology.lazy(kappa)` to every round, which multiplies the weights
-        of a worker's neighbors by `kappa`.
+        In every round, the weights that a worker gives to its neighbors are multiplied
+        by `kappa`, as in `Topology.lazy`.
         """
         rounds = tuple(topology.lazy(kappa) for topology in self.topologies)
         return TopologySchedule(rounds, f"{self.name}.lazy({kappa:g})")

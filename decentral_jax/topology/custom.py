@@ -44,8 +44,8 @@ def from_graph(
       not. Use the "push" weights with `dj.sgp`, a gossip algorithm for graphs whose
       edges may go one way only.
 
-    Except with "push", each worker gives the remaining weight to its own value, so that
-    each row of the matrix sums to one.
+    Except with "push", a worker's weight for its own value is one minus the sum of its
+    weights for its neighbors. Each row of the matrix thus sums to one.
 
     Args:
       graph: A networkx graph with a path from each node to every other. For a directed
@@ -107,7 +107,7 @@ def _numbered(
 
 
 def from_matrix(matrix: ArrayLike) -> Topology:
-    """Returns the topology that has your own mixing matrix.
+    """Returns a topology with the mixing matrix that you pass.
 
     Row `i` of the matrix holds the weights that worker `i` applies to each worker's
     value. Either every row or every column must sum to one, or both. The nonzero

@@ -11,13 +11,13 @@ from decentral_jax.topology.core import Topology
 
 
 def exact_factors(topology: Topology) -> list[np.ndarray]:
-    r"""Returns the matrices of gossip rounds that together give the exact mean.
+    r"""Returns mixing matrices that, applied in turn, give every worker the exact mean.
 
-    The matrices :math:`F_1, \dots, F_m` use only the edges of the graph. They are
-    called factors, because their product :math:`F_m \cdots F_1` is the matrix whose
-    entries are all :math:`1/n`, where :math:`n` is the number of workers. That matrix
-    computes the exact mean. The function tries two constructions, and returns the one
-    with fewer rounds:
+    Each of the matrices :math:`F_1, \dots, F_m` is one gossip round, and sends values
+    only along the edges of `topology`. The matrices are called factors, because their
+    product :math:`F_m \cdots F_1` computes the exact mean: for :math:`n` workers, all
+    its entries are :math:`1/n`. The function tries two ways to construct the factors,
+    and uses the one that needs fewer rounds:
 
     - The first arranges the workers in a tree, with one worker as the root. The values
       are added up on their way from the leaves to the root. The root then sends the
@@ -29,9 +29,9 @@ def exact_factors(topology: Topology) -> list[np.ndarray]:
       :math:`W`. On a `ring`, a `hypercube`, or a `complete` graph, the number of
       factors equals the graph's diameter. The diameter is the number of edges between
       the two workers that are farthest apart. No method needs fewer rounds than the
-      diameter, because a value travels only one edge per round. The function skips this
-      construction if multiplying the factors in float32 gives an inaccurate mean. This
-      happens for large rings, such as `ring(32)`.
+      diameter, because a value travels only one edge per round. On some graphs, such as
+      `ring(32)` and other large rings, these factors give an inaccurate mean in
+      float32. The function then uses the tree instead.
 
     The topology must be static. Every worker must be able to reach every other worker
     along edges that carry messages in both directions. The factors are float64 arrays

@@ -19,8 +19,8 @@ def ring(n: int) -> Topology:
 
     If `n` is at least 3, a worker takes the mean of three values: its own and those of
     its two neighbors. `ring(n).lazy(0.75)` instead gives the weight 1/2 to the worker's
-    own value, and 1/4 to the value of each neighbor. The paper on the gossip algorithm
-    `dj.detag` uses this lazy ring in its experiments.
+    own value, and 1/4 to the value of each neighbor. The paper that introduced the
+    algorithm `dj.detag` uses these weights in its experiments.
 
     Example:
       >>> import decentral_jax as dj

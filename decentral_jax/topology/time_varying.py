@@ -91,9 +91,9 @@ def base_graph(n: int, k: int) -> TopologySchedule:
     """Returns a schedule of graphs after which all `n` workers hold the exact mean.
 
     The gossip rounds use the graphs in turn. Each worker has at most `k` neighbors per
-    round. After one period, every worker has the exact mean of all workers' values, for
-    any `n`. The period grows only logarithmically with `n`. The paper below calls this
-    schedule the Base-(k+1) graph.
+    round. After one pass through the graphs, every worker has the exact mean of all
+    workers' values, for any `n`. The number of graphs grows only logarithmically with
+    `n`. The paper below calls this schedule the Base-(k+1) graph.
 
     References:
       Takezawa et al., "Beyond Exponential Graph: Communication-Efficient Topologies for

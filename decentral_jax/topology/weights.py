@@ -29,18 +29,18 @@ def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topol
        \min_W \|W - 11^T/n\|_2 \quad \text{subject to} \quad
        W = W^T,\ W 1 = 1,\ W_{ij} \ge 0 \text{ for } i \ne j,\ \lambda_n \ge m.
 
-    A worker's weight for its own value may become negative, as it does for the center
-    of the star in the example. Edges whose best weight is 0 are dropped.
+    A worker's weight for its own value may become negative, as it does for the central
+    worker of `dj.topology.star(9)`. Edges whose best weight is 0 are dropped.
 
     With the default `min_eigenvalue`, :math:`\lambda_n` can be near -1. The workers'
     values can then oscillate around their mean from round to round. This oscillation
     does no harm in `dj.mix` or `dj.accelerated_mix`. It also does no harm in
     `dj.d_psgd` if you pass `order="adapt_then_combine"`, which puts gossip after the
-    optimizer's step. Other algorithms may need a larger `min_eigenvalue`. For example:
+    optimizer's step. In other cases, you may need a larger `min_eigenvalue`:
 
-    - With its default order, "combine_then_adapt", `dj.d_psgd` needs a very small
-      learning rate :math:`\gamma` if :math:`\lambda_n` is near -1. For example, with
-      plain SGD and the loss :math:`x^2 / 2` on every worker, it converges only if
+    - By default, `dj.d_psgd` gossips before the optimizer's step. It then needs a very
+      small learning rate :math:`\gamma` if :math:`\lambda_n` is near -1. For example,
+      with plain SGD and the loss :math:`x^2 / 2` on every worker, it converges only if
       :math:`\gamma < 1 + \lambda_n`.
     - `dj.d2` requires :math:`\lambda_n > -1/3`.
     - If :math:`\lambda_n` is near -1, algorithms that estimate the mean gradient by
@@ -113,9 +113,9 @@ def reweighted(topology: Topology, shares: ArrayLike) -> Topology:
     case, `dj.d_psgd` and other algorithms that must preserve the unweighted mean reject
     :math:`H`.
 
-    If one round of `topology` gives the exact mean, the function does not use the rule
-    above. Instead, it sets every row of :math:`H` to the vector :math:`b` of all
-    shares, so that one round gives the exact weighted mean.
+    If one round of `topology` gives the exact mean, as on `complete(n)`, the function
+    does not use the formula above. Instead, it sets every row of :math:`H` to the
+    vector :math:`b` of all shares, so that one round gives the exact weighted mean.
 
     Args:
       topology: A static topology. Its mixing matrix must be symmetric, its rows must
