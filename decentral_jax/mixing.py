@@ -86,7 +86,7 @@ def mix(
     :math:`i` takes part, and 0 if it is missing. A missing worker's tree does not
     change. Its neighbors use their own trees in place of the missing tree. If you pass
     `active`, :math:`W` must be symmetric, so that the round preserves the mean over all
-    workers. The round computes
+    workers. With `active`, the round computes
 
     .. math:: x_i \leftarrow x_i + a_i \sum_j W_{ij} a_j (x_j - x_i)
 
@@ -103,9 +103,9 @@ def mix(
     For a float32 tree, `wire_dtype="bfloat16"` usually halves the bytes that are sent.
     The saving can be smaller if every entry of :math:`W` is :math:`1/n`. The workers
     then send their values in bfloat16, but get the mean back in float32. With eight
-    workers on eight devices, for example, bfloat16 then saves only a quarter of the
-    bytes. `dj.average`, which computes the plain mean, can use bfloat16 in both
-    directions.
+    workers on eight devices, for example, this saves only a quarter of the bytes.
+    `dj.average` computes the same mean, and can send both the values and the mean in
+    bfloat16.
 
     Args:
       tree: This worker's pytree of floating-point arrays.
@@ -188,10 +188,10 @@ def average(
     workers share a device, the saving is smaller: the device adds up their arrays, and
     sends the sum in float32.
 
-    For bfloat16, each of the two roundings has a relative error of at most 0.4%. An
-    error of that size can change a parameter more than a training step does. Therefore,
-    use `wire_dtype` to average gradients or changes of parameters, and not the
-    parameters themselves.
+    With bfloat16, rounding the arrays and rounding their mean each cause a relative
+    error of at most 0.4%. An error of that size can change a parameter more than a
+    training step does. Therefore, use `wire_dtype` to average gradients or changes of
+    parameters, and not the parameters themselves.
 
     Args:
       tree: This worker's pytree of arrays, such as gradients or metrics.

@@ -73,7 +73,7 @@ def iterate_averaging(
     `dj.error_feedback(compressor, detach=detach)` to a given sequence of updates.
     Suppose also that the compressor sends a random fraction :math:`\delta` of the
     entries, as `dj.compression.random_k` does. The expected value of that worker's
-    parameters is then :math:`y`.
+    parameters then equals the :math:`y` computed above from the same updates.
 
     Place `dj.iterate_averaging` last in a chain, and pass `params` to `update`. It
     sends nothing, and stores both models in at least float32.

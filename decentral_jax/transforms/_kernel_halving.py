@@ -37,23 +37,23 @@ def kernel_halving(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Chooses the order in which each worker visits its examples, partly at random.
 
-    The method is called kernel halving, or KH-SGD. Use it like `dj.d_grab`. Both pair
-    consecutive examples, and decide which example of each pair goes toward the front of
-    the next epoch's order, and which toward the back. In kernel halving, this decision
-    is partly random.
+    The method is called kernel halving, or KH-SGD. Use it like `dj.d_grab`. Both
+    methods group consecutive examples into pairs. They decide which example of each
+    pair goes toward the front of the next epoch's order, and which toward the back. In
+    kernel halving, this decision is partly random.
 
-    Let :math:`d` be the gradient of a pair's first example minus that of its second,
-    and let :math:`u` be a uniform random number in :math:`[-1, 1]`. The workers share a
-    running sum :math:`r`, to which each difference is added with a plus or a minus
-    sign. A number :math:`a`, the threshold, controls how random the sign is. If
+    Let the difference :math:`d` be the gradient of a pair's first example minus that of
+    its second. The workers share a running sum :math:`r`, to which each difference is
+    added with a plus or a minus sign. The sign depends on a uniform random number
+    :math:`u` in :math:`[-1, 1]`, scaled by a threshold :math:`a`. If
     :math:`\langle r, d \rangle \le u a`, then :math:`d` is added to :math:`r`, and the
     first example goes toward the front. Otherwise, :math:`d` is subtracted from
     :math:`r`, and the second example goes toward the front.
 
-    The threshold depends on the norm :math:`b = \|d\|`, and on a number :math:`\sigma`.
-    The running sum :math:`r` is random, because its terms have random signs. The number
+    The running sum :math:`r` is random, because its terms have random signs. A number
     :math:`\sigma` estimates the standard deviation of :math:`r` along any one
-    direction. This estimate starts at 0, and is updated after each pair:
+    direction. For each pair, the threshold :math:`a` is computed from :math:`\sigma`
+    and the norm :math:`b = \|d\|`, and then :math:`\sigma` is updated:
 
     .. math::
        a = \max(b^2, b \sigma \sqrt{2 L}), \qquad
@@ -69,12 +69,12 @@ def kernel_halving(
     Each worker's batch must have an even size. `num_examples` is the number of examples
     in each worker's data set, and may be odd. The workers communicate as in
     `dj.d_grab`. Each worker holds one slice of :math:`r`, and receives the matching
-    slice of every difference. Each worker computes inner products from the slices that
-    it holds. An all-reduce adds up these partial results, which gives the inner
-    products of the whole vectors. The workers also average their gradients. In
-    addition, each worker sends the squared norm of each of its differences. The code
-    that accompanies the paper below uses only one worker. This transformation extends
-    kernel halving to several workers.
+    slice of every difference :math:`d`. To choose the signs, the workers need the inner
+    products of the differences with :math:`r` and with each other. Each worker computes
+    these products on its own slices, and an all-reduce adds up the workers' results.
+    The workers also average their gradients, and send :math:`\|d\|^2` for each of their
+    pairs. The published code of kernel halving uses only one worker. This
+    transformation extends the method to several workers.
 
     References:
       Carrell, Gong, Shetty, Dwivedi & Mackey, "Low-Rank Thinning", ICML 2025, with code

@@ -44,9 +44,9 @@ def local_tracking(
     of its own worker's data. To counter this drift, each worker keeps a correction
     :math:`c`, which starts at 0. With the incoming update :math:`u_t`, a local step
     moves the parameters to :math:`y = x_t + u_t + c`. A worker's progress
-    :math:`\Delta` is the sum of its steps since the last exchange. Let :math:`K` be
-    `period`. Every :math:`K` steps, workers exchange both their models and their
-    progress with their neighbors:
+    :math:`\Delta` is the change of its parameters since the last exchange. Let
+    :math:`K` be `period`. Every :math:`K` steps, workers exchange both their models and
+    their progress with their neighbors:
 
     .. math::
        x_{t+1} = W y, \qquad c \leftarrow c + \tfrac1K (W - I)\, \Delta.
@@ -59,14 +59,15 @@ def local_tracking(
     Place this transformation last in a chain. With float32 parameters, each worker
     sends at most `2 * topology.max_degree` times the bytes of the parameters per
     period. Each worker stores its correction and its progress. Both have the size of
-    the parameters, and are in at least float32. `dj.exact_diffusion` exchanges only the
-    models, and thus sends half as much per exchange as this transformation. However,
-    `dj.exact_diffusion` accepts fewer topologies.
+    the parameters, and are in at least float32. An alternative is `dj.exact_diffusion`,
+    which exchanges only the models, and thus sends half as much per exchange. However,
+    it accepts fewer topologies.
 
     Raises:
-      ValueError: If `topology` is not connected, or if `topology.is_stable` is False,
-        which means that gossip could change the workers' mean or increase their
-        variance. A doubly stochastic topology without negative weights is stable.
+      ValueError: If `topology` is not connected, or if `topology.is_stable` is False.
+        Gossip on an unstable topology can change the mean of the workers' models, or
+        increase their variance. A topology is always stable if it is doubly stochastic
+        and has no negative weights.
 
     References:
       Liu, Lin, Koloskova & Stich, "Decentralized Gradient Tracking with Local Steps",

@@ -27,7 +27,7 @@ class MultiLevelState(NamedTuple):
     If you pass `shares`, the state is a `MultiLevelSharesState` instead.
     """
 
-    count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of ticks so far
+    count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of `update` calls
     # A tree that shows which parameters are averaged. It has the structure of the
     # parameters, with an empty placeholder in place of each array. If `optax.masked` or
     # `optax.partition` excludes an array from the averaging, its placeholder is an
@@ -38,10 +38,10 @@ class MultiLevelState(NamedTuple):
 class MultiLevelSharesState(NamedTuple):
     """State of `multi_level` if `shares` is given."""
 
-    count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of ticks so far
-    # shape=(): this worker's weight in `dj.eval_params`. It is 1 before the first tick.
-    # Afterward, it is n times this worker's entry in `shares`, where n is the total
-    # number of workers.
+    count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of `update` calls
+    # shape=(): the weight of this worker's model in the mean that `dj.eval_params`
+    # computes. It is 1 before the first call of `update`. Afterward, it is the total
+    # number of workers times this worker's entry in `shares`.
     weight: jax.typing.ArrayLike
     # A tree that shows which parameters are averaged. It has the structure of the
     # parameters, with an empty placeholder in place of each array. If `optax.masked` or
@@ -50,9 +50,9 @@ class MultiLevelSharesState(NamedTuple):
     covers: PyTree
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
-        """Returns `weight * params`, which `dj.eval_params` then averages.
+        """Returns `weight * params`, which `dj.eval_params` averages over the workers.
 
-        In that average, each worker's model is weighted by its entry in `shares`.
+        That average weights each worker's model by the worker's share of the data.
         """
         return weighted_model(params, self.weight)
 
@@ -75,8 +75,8 @@ def multi_level(
     update: :math:`x_i \leftarrow x_i + u_i`. Let :math:`\tau` be `tau`. Every
     :math:`\tau` ticks, each hub :math:`d` computes a weighted mean :math:`z_d` of its
     workers' models. Every `q * tau` ticks, the hubs also gossip: each hub mixes its
-    mean with those of its neighbors, using a matrix :math:`H`. The workers adopt their
-    hub's result:
+    mean with those of its neighbors, using a matrix :math:`H`. In both cases, each
+    worker then replaces its model with its hub's mean:
 
     .. math::
        z_d = \sum_{i \in d} v_i x_i, \qquad z_d \leftarrow \sum_j H_{dj} z_j, \qquad
@@ -96,21 +96,21 @@ def multi_level(
 
     `shares` gives each worker's share of all data, with one row per hub. The shares of
     all rows together must sum to 1, and None means equal shares. The model of a worker
-    with share 0 does not count in the averages. Every hub has as many workers as the
-    size of `worker_axis`. To simulate a hub with fewer workers, give that hub a shorter
-    row in `shares`. Workers beyond the end of the row get a share of 0. At least one
-    row must have the full length, the size of `worker_axis`.
+    with share 0 does not count in the averages. All hubs have the same number of
+    workers, which is the size of `worker_axis`. To simulate a smaller hub, give it a
+    shorter row in `shares`. Workers beyond the end of the row get a share of 0. At
+    least one row must list all workers of its hub.
 
     Place this transformation last in a chain. Suppose that the parameters take `b`
     bytes, and that each hub has `n` workers, each on its own device. Every `tau` ticks,
-    each worker sends about `2 b (n - 1) / n` bytes inside its hub. Every `q * tau`
-    ticks, the hub's average is cut into `n` parts, one per worker. Each worker sends
-    its part to the worker with the same index in each neighboring hub. For this
+    each worker sends about `2 b (n - 1) / n` bytes inside its hub. For the gossip
+    between hubs, each hub's mean is cut into `n` parts, one per worker. Each worker
+    sends its part to the worker with the same index in each neighboring hub. For this
     exchange, a worker sends at most about `hub_topology.max_degree * b / n` bytes.
 
     Raises:
-      ValueError: If `tau` or `q` is below 1, or if `hub_topology` lacks a required
-        property.
+      ValueError: If `tau` or `q` is below 1, or if `hub_topology` does not meet the
+        conditions above.
       ValueError: If a share is negative, if the shares do not sum to 1, or if all
         shares of a hub are 0.
 

@@ -45,9 +45,9 @@ def multi_level_correction(
 
     Let :math:`\tau` and :math:`q` be the arguments `tau` and `q`. Every :math:`\tau`
     steps, the workers of each hub adopt their mean model :math:`\bar x_d`, and update
-    :math:`z_i`. Every :math:`q \tau` steps, an average over all workers replaces the
-    average within each hub. All workers then adopt the overall mean :math:`\bar x`.
-    They also update :math:`y_d`, and reset :math:`z_i` to 0. The two updates are
+    :math:`z_i`. Every :math:`q \tau` steps, the workers instead adopt :math:`\bar x`,
+    the mean model of all workers in all hubs. In these steps, they also update
+    :math:`y_d`, and reset :math:`z_i` to 0. The updates of the two corrections are
 
     .. math::
        z_i \leftarrow z_i + \tfrac1\tau (\bar x_d - x_i), \qquad
@@ -59,10 +59,10 @@ def multi_level_correction(
     is not corrected at all.
 
     Place this transformation last in a chain. Each worker stores only the sum
-    :math:`z_i + y_d`. The :math:`z_i` of a hub add up to 0, so averaging the stored
-    sums within the hub gives :math:`y_d`. To reset :math:`z_i` to 0, a worker replaces
-    its stored sum with this average. The stored sum has the size of the parameters, and
-    is in at least float32.
+    :math:`z_i + y_d`. Within a hub, the corrections :math:`z_i` add up to 0, so the
+    mean of the stored sums is :math:`y_d`. To reset :math:`z_i` to 0, a worker replaces
+    its stored sum with this mean. The stored sum has the size of the parameters, and is
+    in at least float32.
 
     References:
       See `dj.mtgc`.

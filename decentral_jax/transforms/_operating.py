@@ -25,9 +25,9 @@ __all__ = ["OperatingRatesState", "operating_rates"]
 class OperatingRatesState(NamedTuple):
     """State of `operating_rates`."""
 
-    count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of ticks so far
-    # This worker's state of the wrapped optimizer. It changes only in the ticks in
-    # which the worker takes a step.
+    count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of `update` calls
+    # This worker's state of the wrapped optimizer. It does not change when the worker
+    # skips a step.
     inner: optax.OptState
 
 
@@ -58,12 +58,12 @@ def operating_rates(
     `rates` gives the probabilities :math:`p_i`, in (0, 1]. Pass one number for all
     workers, or an array with one entry per worker. If `axis_name` names several axes,
     the array needs one dimension for each axis. For example, if the workers form groups
-    called hubs, as in `dj.multi_level`, the array has one row per hub. `dj.multi_level`
-    can simulate hubs of unequal size by leaving some workers out of its averages. For
-    such hubs, the rows of `rates` may be lists of different lengths, like the rows of
-    `shares` in `dj.multi_level`. The longest row must have the full size of a hub,
-    which is the size of the last axis in `axis_name`. A shorter row is padded with the
-    rate 1. The rate of a worker that is left out does not affect the averages.
+    called hubs, as in `dj.multi_level`, the array has one row per hub.
+
+    `dj.multi_level` can simulate smaller hubs by leaving some workers out of its
+    averages. The rates of those workers do not affect the averages, so you may omit
+    them from the end of a row. An omitted rate is set to 1. At least one row must be
+    complete. For example, two hubs of three workers accept `[[1, 0.5, 0.5], [0.8]]`.
 
     Raises:
       ValueError: If a rate is outside (0, 1], or if the shape of `rates` does not match

@@ -40,11 +40,12 @@ class OrderingState(NamedTuple):
     # An int32 vector in which transformations such as `dj.grab` build the order of the
     # next epoch, step by step.
     following: jax.Array
-    # Running sums of gradients. For example, `dj.grab` computes how far each example's
-    # gradient deviates from the previous epoch's mean gradient. It adds this deviation
-    # to a running sum or subtracts it, whichever keeps that sum small. The chosen sign
-    # decides whether the example goes toward the front or the back of the next epoch's
-    # order. With `dj.random_reshuffling`, this field is `()`.
+    # Running sums of gradients, used to choose the next epoch's order. For example,
+    # `dj.grab` computes how far each example's gradient deviates from the previous
+    # epoch's mean gradient. It adds this deviation to a running sum or subtracts it,
+    # whichever keeps that sum small. This choice decides whether the example goes
+    # toward the front or the back of the next epoch's order. With
+    # `dj.random_reshuffling`, this field is `()`.
     balance: PyTree
 
     def next_examples(self, batch_size: int) -> jax.Array:
@@ -67,8 +68,8 @@ def next_examples(opt_state: optax.OptState, batch_size: int) -> jax.Array:
     in `opt_state`, even if the transformation is part of an `optax.chain`.
 
     If `batch_size` does not divide the number of examples, the last batch of an epoch
-    is padded with the epoch's first examples. The gradients of this padding count in
-    the batch's mean gradient. They are ignored when the next epoch's order is built.
+    is padded with the epoch's first examples. The batch's mean gradient includes these
+    repeated examples, but they are ignored when the next epoch's order is built.
 
     Raises:
       ValueError: If `opt_state` does not hold exactly one transformation that orders

@@ -27,15 +27,16 @@ def proximal_term(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Pulls the parameters toward the values that they had at the start of the period.
 
+    Every `period` steps, the worker stores a copy :math:`z` of its parameters
+    :math:`x_i`. In every step, it adds a term to its gradient :math:`g_i`:
+
     .. math::
        g_i \leftarrow g_i + \mu (x_i - z)
        = \nabla \bigl( f_i(x) + \tfrac\mu2 \|x - z\|^2 \bigr)
 
-    Here :math:`f_i` is the worker's loss, :math:`g_i` is its gradient, and :math:`\mu`
-    is `strength`. Every `period` steps, the worker stores a copy of its parameters
-    :math:`x_i` as :math:`z`. Use the same `period` as in the algorithm that averages
-    the models, such as `dj.local_sgd`, so that each copy is taken right after an
-    exchange.
+    Here :math:`f_i` is the worker's loss, and :math:`\mu` is `strength`. Use the same
+    `period` as in the algorithm that averages the models, such as `dj.local_sgd`, so
+    that each copy is taken right after an exchange.
 
     If the workers' data differ, local steps move the models apart. The pull toward
     :math:`z` limits this drift. An alternative is `dj.scaffold`, which corrects the

@@ -27,7 +27,9 @@ class PushSumState(NamedTuple):
     """State of `push_sum`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of rounds so far
-    weight: jax.Array  # shape=(), at least float32: this worker's weight w
+    # shape=(), at least float32: the number w by which this worker divides its model
+    # after each round of gossip, to get `params`
+    weight: jax.Array
     # A tree that shows which parameters are averaged. It has the structure of the
     # parameters, with an empty placeholder in place of each array. If `optax.masked` or
     # `optax.partition` excludes an array from the averaging, its placeholder is an
@@ -35,11 +37,10 @@ class PushSumState(NamedTuple):
     covers: PyTree
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
-        """Returns `weight * params`, which `dj.eval_params` then averages.
+        """Returns `weight * params`, which `dj.eval_params` averages over the workers.
 
-        In push-sum, `params` is the value that the worker gossips, divided by the
-        worker's `weight`. Multiplying by `weight` undoes this division. Gossip
-        preserves the mean of `weight * params` over all workers.
+        In `dj.push_sum`, gossip can change the workers' mean of `params`, but it
+        preserves their mean of `weight * params`.
         """
         return weighted_model(params, self.weight)
 
@@ -52,11 +53,12 @@ def push_sum(
     Each worker sends a fraction of its model :math:`x`, such as :math:`x / 3`, to each
     of its neighbors, and keeps the remaining fraction. It then adds up what it has kept
     and what it has received. The fractions that a worker keeps and receives need not
-    add up to 1. For example, a worker may keep 1/2 of its model and receive 1/3 of
-    another. These fractions add up to 5/6 instead of 1. To get an average of the two
-    models, the worker must divide its result by 5/6. To find this divisor, each worker
-    also has a number :math:`w`, its weight. The weight starts at 1, and is sent and
-    added up like :math:`x`. The rescaled model is :math:`z = x / w`.
+    add up to 1. For example, a worker may keep 1/2 of its model and receive 1/3 of a
+    neighbor's model. To get an average of the two models, the worker must then divide
+    its result by 1/2 + 1/3 = 5/6. To find this divisor, each worker also has a number
+    :math:`w`, its weight. The weight starts at 1, and the workers send and add up the
+    same fractions of :math:`w` as of :math:`x`. Dividing by the weight gives the
+    rescaled model :math:`z = x / w`.
 
     Let :math:`P_t` be the mixing matrix of `topology` in step :math:`t`. Each of its
     columns must sum to 1. With the incoming update :math:`u`, each step computes

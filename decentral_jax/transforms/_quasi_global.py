@@ -64,8 +64,8 @@ def quasi_global_momentum(
     This transformation is a complete optimizer, so do not chain it with another
     optimizer. Use it alone, or after transformations of gradients, such as clipping.
     `topology` gives the mixing matrix :math:`W`, and must be doubly stochastic (rows
-    and columns sum to 1). It may cycle through several matrices. `wire_dtype` is the
-    dtype to which messages are rounded; see `dj.mix`.
+    and columns sum to 1). The topology may cycle through several graphs, one per step.
+    `wire_dtype` is the dtype to which messages are rounded; see `dj.mix`.
 
     With float32 parameters, a worker sends one copy of the parameters per step to each
     of at most `topology.max_degree` neighbors. Each worker stores its momentum, which
@@ -73,9 +73,10 @@ def quasi_global_momentum(
 
     Raises:
       ValueError: If `learning_rate`, `momentum`, or `factor` is out of range.
-      ValueError: If `topology` is not connected, or if `topology.is_stable` is False,
-        which means that gossip could change the workers' mean or increase their
-        variance. A doubly stochastic topology without negative weights is stable.
+      ValueError: If `topology` is not connected, or if `topology.is_stable` is False.
+        Gossip on an unstable topology can change the mean of the workers' models, or
+        increase their variance. A topology is always stable if it is doubly stochastic
+        and has no negative weights.
 
     References:
       Lin et al., "Quasi-Global Momentum: Accelerating Decentralized Deep Learning on

@@ -20,15 +20,16 @@ __all__ = ["RingleaderState", "ringleader"]
 class RingleaderState(NamedTuple):
     """State of `ringleader`, which stores mean gradients as flat vectors.
 
-    Some workers can already be in the next round while others finish the current one.
-    The arrays `counts`, `means`, and `total` therefore have two rows: row 0 for even
-    rounds, and row 1 for odd rounds.
+    `dj.ringleader` collects the workers' gradients in rounds. Some workers can already
+    be in the next round while others finish the current one. The arrays `counts`,
+    `means`, and `total` therefore have two rows: row 0 for even rounds, and row 1 for
+    odd rounds.
     """
 
     wants_worker = True  # from the master
 
-    # shape=(n,), dtype=int32: for each worker, the row (0 or 1) of the round to which
-    # its next gradient belongs
+    # shape=(n,), dtype=int32: for each of the n workers, the row (0 or 1) in which its
+    # next gradient will be recorded
     rows: jax.Array
     # shape=(2, n), dtype=int32: number of gradients that each worker has sent, in each
     # of the two rounds
@@ -70,13 +71,13 @@ def ringleader(
        \bar g = \frac{1}{n} \sum_{i=1}^n \frac{1}{b_i} \sum_{j=1}^{b_i} g_i^j
 
     In each round, the master collects gradients until every worker has sent at least
-    one. The last of these gradients triggers the round's first step. Each of the other
-    :math:`n - 1` workers triggers one more step when its next gradient arrives. The
-    master includes the newly arrived gradient in :math:`\bar g` before it takes that
-    step. A round thus has :math:`n` steps, one per worker. After a worker has triggered
-    its step, any further gradients from it count toward the next round. Because every
-    round needs a gradient from every worker, the master soon stops taking steps if one
-    worker stops sending gradients.
+    one. The worker that sends the last missing gradient triggers the master's first
+    step of the round. Each of the other :math:`n - 1` workers triggers one more step
+    when its next gradient arrives. The master includes the newly arrived gradient in
+    :math:`\bar g` before it takes that step. A round thus has :math:`n` steps, one per
+    worker. After a worker has triggered its step, any further gradients from it count
+    toward the next round. Because every round needs a gradient from every worker, the
+    master soon stops taking steps if one worker stops sending gradients.
 
     Pass the result of `dj.ringleader` to `dj.asynchronous` or `dj.engine.run`.
     `num_workers` is :math:`n`, and must equal the number of workers in the run. In
@@ -84,9 +85,10 @@ def ringleader(
     size of a gradient.
 
     This wrapper assumes that a worker gets the master's newest model whenever it starts
-    a new gradient. In `dj.asynchronous`, a trace determines which version of the model
-    a worker gets. Some traces, such as those from `dj.traces.uniform_delay`, do not
-    always give the worker the newest model. Do not use such traces with this wrapper.
+    a new gradient. `dj.asynchronous` replays a trace: a list that says which worker
+    computes each gradient, and at which version of the model. Some traces, such as
+    those from `dj.traces.uniform_delay`, do not always give the worker the newest
+    model. Do not use such traces with this wrapper.
 
     References:
       Maranjyan & Richtárik, "Ringleader ASGD: The First Asynchronous SGD with Optimal

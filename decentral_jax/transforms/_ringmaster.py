@@ -47,11 +47,11 @@ def ringmaster(
 
     Pass the result of `dj.ringmaster` to `dj.asynchronous` or `dj.engine.run`. These
     functions count every gradient that arrives, even an ignored one. For example,
-    ignored gradients count toward the `num_gradients` of `dj.engine.run`, and toward
-    the staleness recorded in a `dj.traces.Trace`. The staleness in the trace can
-    therefore exceed the delay :math:`\delta`, which counts only applied gradients.
-    `dj.ringmaster` passes a keyword argument `staleness` to `optimizer.update`. Its
-    value is the delay :math:`\delta`, not the staleness in the trace.
+    ignored gradients count toward the `num_gradients` of `dj.engine.run`. They also
+    count toward the staleness that a `dj.traces.Trace` records for each gradient. This
+    staleness can therefore exceed the delay :math:`\delta`, which counts only applied
+    gradients. `optimizer.update` receives the delay :math:`\delta`, not the recorded
+    staleness, as its keyword argument `staleness`.
 
     References:
       Maranjyan, Tyurin & Richtárik, "Ringmaster ASGD: The First Asynchronous SGD with

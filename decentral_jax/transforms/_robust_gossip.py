@@ -100,10 +100,11 @@ def trimmed_gossip(
     r"""Gossips parameters, and leaves out the neighbors' extreme values.
 
     Worker :math:`i` adds the incoming update :math:`u_i` to its parameters :math:`x_i`,
-    which gives the updated model :math:`y_i = x_i + u_i`. Let :math:`b` be `trim`. For
-    each entry of the parameters, a worker sorts the values in the updated models
-    :math:`y_j` of its :math:`d` neighbors. It drops the :math:`b` largest and the
-    :math:`b` smallest values, and averages the rest with its own value:
+    which gives the updated model :math:`y_i = x_i + u_i`. The worker receives the
+    updated models :math:`y_j` of its :math:`d` neighbors, which give it :math:`d`
+    values for each entry of the parameters. Let :math:`b` be `trim`. The worker sorts
+    these values, drops the :math:`b` largest and the :math:`b` smallest, and averages
+    the rest with its own value:
 
     .. math::
        x_i \leftarrow \frac{1}{d - 2b + 1} \Bigl(y_i + \sum_{j \in S_i} y_j\Bigr) ,

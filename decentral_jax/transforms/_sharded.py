@@ -55,10 +55,10 @@ def sharded(
     product of an array. Each device computes that quantity from only its own part of
     the array, so the results can change. The results of most compressors can change,
     too. For example, `top_k` selects the largest entries of each part, and `sign` and
-    `quantize` have one scale per part. The results of `dj.clipped_gossip` can also
-    change. Its `radius` limits the norm of the difference from each neighbor's model.
-    Inside `dj.sharded`, this limit applies to each device's part of the model, not to
-    the whole model.
+    `quantize` scale each part separately. The results of `dj.clipped_gossip` can also
+    change. It clips the difference between two neighbors' models to a norm of at most
+    `radius`. Inside `dj.sharded`, this limit applies to each device's part of the
+    model, not to the whole model.
 
     A transformation that needs a worker's whole gradient must come before this wrapper,
     as in `optax.chain(optax.clip_by_global_norm(1.0), dj.sharded(...))`. If
@@ -66,8 +66,9 @@ def sharded(
     different norm. `dj.storm` must also come before the wrapper, because it evaluates a
     second gradient at the previous step's parameters, and needs the whole arrays. The
     same holds for transformations such as `dj.d_grab`, which choose the order of the
-    training examples from whole gradients. Do not skip updates inside the wrapper,
-    because each device would decide by itself whether to skip.
+    training examples from whole gradients. Do not wrap an optimizer that skips updates,
+    such as `optax.apply_if_finite`, because one device could skip while another does
+    not.
 
     `dj.sharded` normally raises an error if its optimizer contains
     `optax.clip_by_global_norm`. It cannot detect this mistake if the clipping covers
@@ -76,8 +77,8 @@ def sharded(
     unequal clipping makes these copies differ.
 
     Raises:
-      ValueError: If the workers were created without `inner` axes, or if `specs` does
-        not fit the parameters or those axes.
+      ValueError: If `dj.Workers` was created without `inner`, or if `specs` does not
+        fit the parameters or the mesh axes named in `inner`.
       ValueError: If the optimizer contains any of these: `dj.storm`;
         `optax.apply_if_finite`; an `optax.MultiSteps` whose `should_skip_update_fn`
         returns arrays for logging, as `optax.skip_not_finite` does; or a transformation

@@ -53,8 +53,9 @@ def storm(weight: optax.ScalarOrSchedule) -> optax.GradientTransformationExtraAr
     previous step's parameters and the estimate of the gradient, both in at least
     float32.
 
-    You can chain this transformation before `dj.dsgt`, in which each worker tracks the
-    mean gradient of all workers. Two published algorithms use this combination:
+    You can chain this transformation before `dj.dsgt`, in which each worker keeps a
+    tracker: an estimate of the mean gradient of all workers. Two published algorithms,
+    GT-HSGD and GT-SARAH, use this combination:
 
     - For GT-HSGD, pass `order="adapt_then_combine"` to `dj.dsgt`. The chain matches
       GT-HSGD except in the first step. In that step, `dj.dsgt` starts each worker's

@@ -59,12 +59,12 @@ def track_gradients(
     wire_dtype: jax.typing.DTypeLike | None = None,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Replaces the gradient by a tracker: an estimate of the mean gradient.
+    r"""Replaces the gradient by a tracker: an estimate of the workers' mean gradient.
 
-    Each worker averages its tracker :math:`y` with its neighbors' trackers. It also
-    adds :math:`g_t - g_{t-1}` to the tracker: its current gradient minus its previous
-    one. The tracker starts at :math:`y_0 = g_0`. Let :math:`W` be the mixing matrix.
-    The argument `order` chooses between two rules:
+    Each worker averages its tracker :math:`y` with its neighbors' trackers. The worker
+    also adds its current gradient :math:`g_t` to the tracker, and subtracts its
+    previous gradient. The tracker starts at :math:`y_0 = g_0`. Let :math:`W` be the
+    mixing matrix. The argument `order` chooses between two rules:
 
     - "combine_then_adapt": :math:`y_t = W y_{t-1} + g_t - g_{t-1}`.
     - "adapt_then_combine": :math:`y_t = W (y_{t-1} + g_t - g_{t-1})`.
@@ -143,11 +143,14 @@ def track_gradients(
 
 
 class AcceleratedTrackingState(NamedTuple):
-    """State of `accelerated_tracking`."""
+    """State of `accelerated_tracking`.
 
-    count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of iterations so far
-    # Sum of this worker's gradients so far in this phase, divided by `rounds`, the
-    # number of iterations in a phase. Shaped like the parameters, in at least float32.
+    A phase consists of `rounds` calls of `update`, and ends with one optimizer step.
+    """
+
+    count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of `update` calls
+    # Sum of this worker's gradients so far in this phase, divided by `rounds`. Shaped
+    # like the parameters, in at least float32.
     total: optax.Updates
     # This worker's mean gradient in the previous phase. Shaped like the parameters, in
     # at least float32.
@@ -197,9 +200,9 @@ def accelerated_tracking(
     (gossip with momentum), as in `dj.accelerated_mix`. The term
     :math:`\mathrm{inner}(\tilde y)` is the update that `optimizer` computes if it gets
     :math:`\tilde y` as its gradient. For SGD with the learning rate :math:`\gamma`,
-    :math:`\mathrm{inner}(y) = -\gamma y`. The term :math:`\bar g_k` is a worker's mean
-    gradient in phase :math:`k`. After every phase, the sum of all workers' trackers
-    equals the sum of their mean gradients, up to rounding:
+    :math:`\mathrm{inner}(y) = -\gamma y`. The term :math:`\bar g_k` is the mean of one
+    worker's own gradients in phase :math:`k`. After every phase, the sum of all
+    workers' trackers equals the sum of these means, up to rounding:
     :math:`\sum_i y_{k+1,i} = \sum_i \bar g_{k,i}`.
 
     `topology` must be static (one fixed graph), connected, symmetric, and doubly
