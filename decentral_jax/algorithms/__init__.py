@@ -9,8 +9,9 @@ Each worker is one index of a named JAX axis, as in `jax.vmap` or `jax.shard_map
 argument `axis_name` is the name of this *worker axis*. With `dj.Workers(n)`, leave
 `axis_name` at its default.
 
-In the equations, `optimizer` is plain SGD. If an argument does not appear in an
-equation, the equation assumes its default value. The equations use these symbols:
+The equations below assume that the optimizer is plain SGD. An argument that does not
+appear in an equation is assumed to have its default value. The equations use these
+symbols:
 
 - :math:`n` is the number of workers, and :math:`\gamma` is the learning rate.
 - :math:`x_i` and :math:`g_i` are the parameters and the gradient of worker :math:`i`.

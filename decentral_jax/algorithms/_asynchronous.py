@@ -28,8 +28,8 @@ def apam(
 
     One central optimizer, the master, applies the workers' gradients one at a time,
     even if a gradient is out of date. A gradient is out of date if the master has taken
-    a step since the worker received the model. The master runs `dj.amsgrad`. To run
-    another optimizer in the same way, use `dj.asynchronous`.
+    a step since it sent the model to that gradient's worker. The master runs
+    `dj.amsgrad`. To run another optimizer in the same way, use `dj.asynchronous`.
 
     Both `dj.apam` and `dj.asynchronous` only simulate asynchronous training. In each
     call of `update`, every worker computes a gradient, but the master applies the

@@ -170,7 +170,7 @@ def def_a_sgd(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""DEF-A: like DEF, but the model that you evaluate includes the unsent updates.
+    r"""DEF-A: error feedback in which the model to evaluate includes unsent updates.
 
     Trains like `dj.def_sgd`, but `dj.eval_params` returns a model that also includes
     the updates that compression has held back. Let :math:`x` be the shared model, and
@@ -272,8 +272,8 @@ def demo(
     rectangular tiles, and transforms each tile separately. Let :math:`m_i` be the
     momentum of worker :math:`i`, and :math:`C(m_i)` the part that this worker sends.
     Let :math:`g_i` be its gradient, :math:`x` the shared model, and :math:`\gamma` the
-    learning rate. With :math:`\beta` for `decay` and :math:`\omega` for `weight_decay`,
-    each step computes
+    learning rate. Let :math:`\beta` be `decay`, and :math:`\omega` be `weight_decay`.
+    Each step computes
 
     .. math::
        m_i \leftarrow \beta m_i + g_i, \qquad
@@ -371,11 +371,12 @@ def cser(
     """CSER: workers average part of each update, and apply the rest locally.
 
     The workers average a compressed part of their updates, and each worker applies the
-    rest of its update only to its own model. The sum of a worker's unsent parts is
-    called its error. Every `period` steps, the workers also exchange their compressed
-    errors. Each worker then subtracts its own compressed error from its model, and adds
-    the mean of all compressed errors. This exchange is called a reset, and CSER stands
-    for "communication-efficient SGD with error reset". See `dj.error_reset`.
+    rest of its update only to its own model. These unsent parts add up over the steps,
+    and their sum is called the worker's error. Every `period` steps, the workers also
+    compress and exchange their errors. Each worker then subtracts its own compressed
+    error from its model, and adds the mean of all compressed errors. This exchange is
+    called a reset, and CSER stands for "communication-efficient SGD with error reset".
+    See `dj.error_reset`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -599,17 +600,17 @@ def powersgd(
     See `dj.error_feedback` and `dj.compression.low_rank`.
 
     If `optimizer` is `optax.sgd(0.1, momentum=0.9)`, `dj.powersgd` moves the model
-    along the momentum :math:`m`. By default, the PowerSGD authors' own implementation
-    moves the model along :math:`g + m` instead.
+    along that optimizer's momentum :math:`m`. By default, the PowerSGD authors' own
+    implementation moves the model along :math:`g + m` instead.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
-      rank: Number of columns of each of the two matrices. A higher rank usually gives a
-        better approximation, and costs more bytes.
+      rank: Number of columns of the two matrices that approximate a gradient. A higher
+        rank usually gives a better approximation, and costs more bytes.
       feedback: The factor by which the residual decays, in (0, 1]. The residual is what
         compression has left out so far. In each exchange, a worker multiplies its
-        residual by this factor, and then adds its new update. With 1, nothing is
+        residual by this factor, and then adds its new gradient. With 1, nothing is
         discarded.
       axis_name: Name of the JAX axis that runs over the workers, as in `jax.vmap`.
 

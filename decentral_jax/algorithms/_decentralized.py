@@ -232,16 +232,16 @@ def detag(
     that DeTAG is almost optimal: with suitable settings, DeTAG's number of iterations
     exceeds this bound by at most a logarithmic factor.
 
-    Each worker averages its :math:`R` gradients, as if its batch were :math:`R` times
-    as large. Therefore, try a larger learning rate than for `dj.dsgt`. If you pass a
-    learning rate schedule directly as `optimizer`, the schedule advances once per
-    iteration. In that case, the optimizer's step uses the schedule's value at the end
-    of the phase. A schedule inside an optax optimizer, as in `optax.sgd(schedule)`,
-    advances once per phase.
+    Each worker averages the :math:`R` gradients of a phase, as if its batch were
+    :math:`R` times as large. Therefore, try a larger learning rate than for `dj.dsgt`.
+    If you pass a learning rate schedule directly as `optimizer`, the schedule advances
+    once per iteration. Only its value in the last iteration of each phase is used. A
+    schedule inside an optax optimizer, as in `optax.sgd(schedule)`, advances once per
+    phase.
 
     To tune `rounds`, start with :math:`\ln(n) / (6 \sqrt\delta)`, rounded up, where
-    :math:`n` is the number of workers and :math:`\delta` is `topology.spectral_gap`. A
-    larger `rounds` brings the workers' models closer together. It also makes each phase
+    :math:`n` is the number of workers and :math:`\delta` is `topology.spectral_gap`.
+    More rounds bring the workers' models closer together. They also make each phase
     longer, so the optimizer steps less often.
 
     Args:
@@ -295,19 +295,20 @@ def defacto(
 
     One such step takes several calls of `update`, which are called iterations. The
     iterations of one step form a phase. The argument `rounds` is the number of
-    gradients that each worker collects in a phase, not the number of gossip rounds. In
-    the first `rounds` iterations, each worker averages its own gradients, without
-    communicating. In the remaining :math:`m` iterations, the workers perform the gossip
-    rounds, and ignore the gradients that you pass. See `dj.exact_phases`.
+    gradients that each worker collects in a phase, not the number of gossip rounds. A
+    phase begins with `rounds` iterations in which each worker averages its own
+    gradients, without communicating. In the remaining :math:`m` iterations, the workers
+    perform the gossip rounds, and ignore the gradients that you pass. See
+    `dj.exact_phases`.
 
     Lu and De Sa, cited below, prove a lower bound on the number of iterations that any
     gossip algorithm needs to reach a given accuracy in the worst case. They designed
     DeFacto to show that this bound can be reached.
 
     If you pass a learning rate schedule directly as `optimizer`, the schedule advances
-    once per iteration. In that case, the optimizer's step uses the schedule's value at
-    the end of the phase. A schedule inside an optax optimizer, as in
-    `optax.sgd(schedule)`, advances once per phase.
+    once per iteration. Only its value in the last iteration of each phase is used. A
+    schedule inside an optax optimizer, as in `optax.sgd(schedule)`, advances once per
+    phase.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -344,9 +345,9 @@ def sgp(
     Let :math:`X` hold the models and :math:`G` the gradients, one worker per row. Let
     :math:`P` be the mixing matrix, and :math:`\gamma` the learning rate. Each step
     computes :math:`X \leftarrow P (X - \gamma G)`. A worker's new model is thus a
-    weighted sum of models. The weights are one row of :math:`P`. Each column of
-    :math:`P` must sum to 1, but a row may have a different sum. Gossip can therefore
-    scale a model up or down.
+    weighted sum of models, with the weights in that worker's row of :math:`P`. Each
+    column of :math:`P` must sum to 1, but a row may sum to more or less than 1. Gossip
+    can therefore scale a model up or down.
 
     To undo this scaling, each worker keeps one number :math:`w_i`, which starts at 1.
     Gossip scales these numbers in the same way as the models: :math:`w \leftarrow P w`.

@@ -109,8 +109,8 @@ def scaffold(
 
     In this version of SCAFFOLD, all workers take part in every exchange. To exchange
     with neighbors only, replace `dj.scaffold` with `dj.d2(..., period=period)`. If your
-    optimizer is Adam, use `dj.drift_correction` instead of SCAFFOLD; its example shows
-    how.
+    optimizer is Adam, replace SCAFFOLD with `dj.drift_correction`, as that function's
+    example shows.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -153,8 +153,8 @@ def k_gt(
     Each worker adjusts its correction to bring its own movement closer to that of its
     neighbors.
 
-    `dj.d2` with a `period` also corrects the drift, and sends half as many bytes as
-    K-GT. However, K-GT accepts more topologies, such as graphs that are directed or
+    `dj.d2` also corrects the drift. With the same `period`, it sends half as many bytes
+    as K-GT. However, K-GT accepts more topologies, such as graphs that are directed or
     that change from round to round. See `dj.local_tracking`.
 
     Args:
@@ -196,9 +196,9 @@ def slowmo(
 
     Every `period` steps, the workers compute the mean change of their models, and use
     it for an outer step of SGD with momentum. Let :math:`z` be the common model from
-    which the period began, and :math:`\bar x` the mean of the workers' models at its
-    end. Let :math:`\gamma` be the mean learning rate of the period's local steps. The
-    outer step first updates its momentum:
+    which the period began, and :math:`\bar x` the mean of the workers' models when the
+    period ends. Let :math:`\gamma` be the mean learning rate of the period's local
+    steps. The outer step first updates its momentum :math:`u`:
     :math:`u \leftarrow \beta u + (z - \bar x) / \gamma`. It then updates the common
     model: :math:`z \leftarrow z - \alpha \gamma u`. Here, :math:`\alpha` is
     `slow_rate`, and :math:`\beta` is `slow_momentum`. See `dj.average_parameters`.
@@ -306,13 +306,13 @@ def diloco(
         By default, all workers average together.
       fragments: Number of parts into which the model is divided. Each part is exchanged
         in a different step of the period, which lowers the peak traffic.
-      delay: Number of steps that the workers take after sending the model or a part of
-        it, before they adopt the new :math:`z`. By default, the new :math:`z`
+      delay: After sending the model or a part of it, the workers keep training for this
+        many steps before they adopt the new :math:`z`. By default, the new :math:`z`
         overwrites what the workers have learned in these steps. To keep some of that
-        progress, set `blend`. A `delay` above 1 saves no more waiting time than a
-        `delay` of 1. The reason is that only the first step after sending overlaps with
-        the transfer. That step does not finish until the transfer has ended. `delay`
-        must be less than `period // fragments`.
+        progress, set `blend`. Only the first of these steps can overlap with the
+        transfer, because that step waits for the transfer to end. A `delay` above 1
+        therefore saves no more waiting time than a `delay` of 1. `delay` must be less
+        than `period // fragments`.
       blend: A weight in [0, 1]. When the new common model :math:`z` arrives, each
         worker continues from `blend * params + (1 - blend) * z`. With 0, the common
         model replaces the worker's parameters completely.
@@ -503,12 +503,12 @@ def mtgc(
     The correction for a worker's drift is updated whenever the workers of its hub
     average their models. This correction restarts from 0 whenever the workers of all
     hubs average together. Until the correction has built up again, part of the worker's
-    drift remains. With `q=1`, every average includes all hubs, so the correction for a
-    worker's drift stays 0, and has no effect.
+    drift remains. With `q=1`, all hubs take part in every exchange, so the correction
+    for a worker's drift stays 0, and has no effect.
 
     The corrections are computed from earlier steps, so their size scales with the
     learning rate of those steps. If the learning rate changes much between two
-    averages, the corrections become inaccurate.
+    exchanges, the corrections become inaccurate.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass

@@ -68,24 +68,24 @@ def send_less(
        compressor sends 2.125 bits per parameter instead of 32, which is 15.06 times
        fewer. To reach the requested `ratio`, the period is set to
        :math:`H = \lceil \text{ratio} / 15.06 \rceil`. For parameters in half precision,
-       7.53 replaces 15.06.
-    3. The outer step applies `dj.adaptive_momentum` to the mean change. Over many
-       exchanges, this momentum enlarges one part of the mean change by a factor of up
-       to about :math:`1 / \rho`. Think of each parameter array as a vector. Split the
-       array's mean change into a part parallel to this vector and an orthogonal part.
-       The parallel part only scales the array up or down. The momentum enlarges only
-       the orthogonal part. The updates from weight decay are almost parallel to the
-       parameters, so these updates are hardly enlarged. In each exchange, the momentum
-       decays by the factor :math:`\max(0.9, 1 - H / 120)`.
+       the divisor is 7.53 instead of 15.06.
+    3. The outer step adds momentum to the mean change, with `dj.adaptive_momentum`.
+       Think of each parameter array as a vector. One part of the array's mean change is
+       parallel to this vector, and only scales the array up or down. The rest of the
+       change is orthogonal to the vector. The outer momentum enlarges only the
+       orthogonal part, by a factor that can grow to about :math:`1 / \rho` over many
+       exchanges. The updates from weight decay are almost parallel to the parameters,
+       so these updates are hardly enlarged. In each exchange, the momentum decays by
+       the factor :math:`\max(0.9, 1 - H / 120)`.
 
     Your learning rate was tuned for the combined batch of all workers. On the smaller
     batch of one worker, SGD could become unstable at that rate. Multiplying the
     gradient by :math:`\rho` shortens the steps of SGD. Adam and Muon divide a gradient
-    by its magnitude, so a steady factor :math:`\rho` hardly affects them. But a small
-    batch itself shortens the steps of Adam and Muon. The noise of a small batch adds to
-    the gradient's magnitude, so these optimizers divide by a larger number. Whether you
-    use SGD, Adam, or Muon, a local step tends to make less progress than a step on the
-    combined batch. The outer momentum serves to make up for this slowdown.
+    by its magnitude, so a steady factor :math:`\rho` hardly affects them. But the noise
+    of a small batch increases the gradient's magnitude. Adam and Muon then divide by a
+    larger number, so their steps become shorter, too. Whether you use SGD, Adam, or
+    Muon, a local step thus tends to make less progress than a step on the combined
+    batch. The outer momentum serves to make up for this slowdown.
 
     With different data, the models drift apart, each toward the optimum of its worker's
     data. With `different_data=True`, each gradient first passes through
@@ -95,12 +95,12 @@ def send_less(
     `dj.send_less` doubles `ratio` when it computes the period :math:`H`.
 
     With long periods, applying the drift correction at full strength can make training
-    unstable. `dj.send_less` therefore passes the `strength`
-    :math:`\min(1, 2 / \sqrt H)` to `dj.drift_correction`. This strength is 1, the full
-    strength, if :math:`H` is at most 4. That is the case up to `ratio=30` for float32
-    parameters, and up to `ratio=15` for half precision. At full strength, the
-    correction can cancel the drift. With a larger `ratio`, the correction is weaker,
-    and part of the drift remains.
+    unstable. `dj.send_less` therefore sets the argument `strength` of
+    `dj.drift_correction` to :math:`\min(1, 2 / \sqrt H)`. If :math:`H` is at most 4,
+    the correction has its full strength of 1, and can cancel the drift. The period is
+    that short up to `ratio=30` for float32 parameters, and up to `ratio=15` for half
+    precision. With a larger `ratio`, the correction is weaker, and part of the drift
+    remains.
 
     In addition to the state of `optimizer`, each worker stores three pytrees of the
     same shapes as the parameters. With `different_data=True`, it stores five. The
@@ -111,13 +111,13 @@ def send_less(
     Note these restrictions:
 
     - If you add weight decay to the gradient, do so before this algorithm, as in
-      `optax.chain(optax.add_decayed_weights(5e-4), dj.send_less(...))`. Inside
-      `optimizer`, the decay is not multiplied by :math:`\rho` along with the gradient.
-      With :math:`n` workers, the decay would therefore be up to :math:`n` times too
-      strong. `optax.adamw` needs no change.
-    - If `optimizer` clips gradients, it compares its threshold with the gradient that
-      was multiplied by :math:`\rho`. To clip the unscaled gradient instead, put the
-      clipping before this algorithm in an `optax.chain`.
+      `optax.chain(optax.add_decayed_weights(5e-4), dj.send_less(...))`. If you add the
+      decay inside `optimizer`, the gradient is multiplied by :math:`\rho`, but the
+      decay is not. With :math:`n` workers, the decay is then up to :math:`n` times too
+      strong. You can pass `optax.adamw` as it is.
+    - If `optimizer` clips gradients, it clips them after they have been multiplied by
+      :math:`\rho`. To clip the unscaled gradient instead, put the clipping before this
+      algorithm in an `optax.chain`.
     - You cannot freeze single entries of an array by setting their gradients to zero.
       The compression and the outer step can still move these entries.
     - Some optimizers, such as Prodigy, assume that only their own updates move the
@@ -137,8 +137,8 @@ def send_less(
       ratio: How many times fewer bytes to send than `dj.all_reduce_sgd`. The actual
         saving can be larger, because the period is rounded up to a whole number of
         steps. For example, with float32 parameters and `different_data=False`,
-        `ratio=2` gives the shortest period, 1. Even then, compression cuts the bytes by
-        a factor of about 15. The saving can also be smaller, especially for a tiny
+        `ratio=2` gives a period of 1, and compression alone cuts the bytes by a factor
+        of about 15. The saving can also be smaller than `ratio`, especially for a tiny
         model, because each message has an overhead, such as padding.
       num_steps: Number of calls of `update` in the whole run. Near the end of the run,
         `dj.send_less` gradually switches the outer momentum off. If you train for more

@@ -15,9 +15,10 @@ from decentral_jax.compression._base import Exchange, Leaves, check_ratio, share
 class ArcTopK:
     """The compressor that the function `arc_top_k` constructs.
 
-    It is not a `Codec`, because a codec compresses without communicating. This
-    compressor needs two exchanges among all workers to compute one mean. Algorithms
-    that require a codec, such as `dj.choco_sgd`, do not accept it.
+    The workers must communicate to choose which rows to send, so each mean takes two
+    exchanges among all workers. A `Codec` compresses without communicating, so this
+    compressor is not a codec. Algorithms that require a codec, such as `dj.choco_sgd`,
+    do not accept it.
     """
 
     ratio: float
@@ -57,10 +58,10 @@ class ArcTopK:
     def applies_to(self, x: jax.Array) -> bool:
         """Returns whether compressing the leaf `x` saves bytes.
 
-        For a compressed leaf, a worker first sends a sketch, which is a small random
-        projection of the leaf. The mean of all sketches determines which rows the
-        worker sends next. The result is True if `x` has at least two axes, and the
-        sketch and the selected rows together have fewer entries than `x`.
+        In place of a compressed leaf, a worker sends some of the leaf's rows, and a
+        small random projection of the leaf, called a sketch. The method returns True if
+        `x` has at least two axes, and those rows and the sketch together have fewer
+        entries than `x`.
         """
         if x.ndim < 2 or not x.size:
             return False
@@ -68,9 +69,10 @@ class ArcTopK:
         return rows * self.rank + share(rows, self.ratio) * columns < x.size
 
     def sketch(self, key: jax.Array, x: jax.Array) -> jax.Array:
-        """Returns this worker's sketch of a leaf, with shape `[rows, rank]`.
+        """Multiplies the leaf `x` by a random matrix with `rank` columns.
 
-        The sketch is the leaf, as a matrix, times a random matrix with `rank` columns.
+        The leaf is first reshaped to `[rows, x.shape[-1]]`. The product is called a
+        sketch, and has the shape `[rows, rank]`.
         """
         columns = x.shape[-1]
         # The scale of V does not affect the order. With this one, the sketch has the
@@ -80,11 +82,12 @@ class ArcTopK:
         return jnp.matmul(_matrix(x), v, precision="highest")
 
     def largest(self, sketch: jax.Array) -> jax.Array:
-        """Returns the indices of the rows to send, in increasing order.
+        """Returns the indices of the rows of `sketch` that have the largest norms.
 
-        `sketch` is the workers' mean sketch, which has one short row for each row of
-        the matrix. The method selects the `ceil(len(sketch) / ratio)` rows of `sketch`
-        that have the largest norms.
+        There are `ceil(len(sketch) / ratio)` indices, in increasing order. To get the
+        argument `sketch`, each worker multiplies a leaf by the same random matrix, and
+        the workers average the products. The indices say which rows of that leaf to
+        send.
         """
         norms = jnp.square(wide(sketch)).sum(1)
         return jnp.sort(lax.top_k(norms, share(len(norms), self.ratio))[1])
@@ -110,10 +113,10 @@ def arc_top_k(ratio: float, *, rank: int = 4) -> ArcTopK:
        S = \text{the rows of } P \text{ with the largest norms}.
 
     The workers then average only these rows of their matrices :math:`M_i`. Both the
-    sketches and the rows are averaged by all-reduce, just as uncompressed matrices
-    would be. The compressor therefore saves the same fraction of the bytes for any
-    number of workers. With `top_k`, by contrast, each worker sends its payload to every
-    other worker, so the saving shrinks as workers are added.
+    sketches and the rows are averaged by all-reduce. Compared with an all-reduce of the
+    whole matrices, the compressor therefore saves the same fraction of the bytes for
+    any number of workers. With `top_k`, by contrast, each worker sends its payload to
+    every other worker, so the saving shrinks as workers are added.
 
     A leaf `x` with more than two axes is treated as the matrix
     `x.reshape(-1, x.shape[-1])`. Vectors are sent uncompressed, and so are matrices for

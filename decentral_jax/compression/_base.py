@@ -50,15 +50,14 @@ class Exchange(Protocol):
         ...
 
     def rounded_mean(self, tree: Tree) -> tuple[Tree, Tree]:
-        r"""Returns the workers' mean, and this worker's share of its rounding error.
+        r"""Returns the workers' mean, and a correction that records how it was rounded.
 
         If an array of `tree` has a dtype narrower than float32, such as bfloat16, its
-        mean is rounded to that dtype. Let :math:`x_i` be the array that worker
-        :math:`i` passes. The second result is this worker's share of the rounding
-        error, called the correction :math:`d_i`. With :math:`n` workers, the rounded
-        mean equals :math:`\frac1n \sum_i (x_i + d_i)`. The rounding thus has the same
-        effect as if each worker had sent :math:`x_i + d_i`. For float32 arrays,
-        :math:`d_i` is 0.
+        mean is rounded to that dtype. The rounding error is divided among the :math:`n`
+        workers. Worker :math:`i` passes an array :math:`x_i`, and receives its share of
+        the error as the correction :math:`d_i`. The rounded mean equals
+        :math:`\frac1n \sum_i (x_i + d_i)`. The rounding thus has the same effect as if
+        each worker had sent :math:`x_i + d_i`. For float32 arrays, :math:`d_i` is 0.
         """
         ...
 
@@ -85,7 +84,7 @@ class Compressor(Protocol):
         The memory is a pytree of arrays, and must stay equal on all workers. Return
         `()` if you need no memory. The method `average` later receives arrays of the
         same shapes as `leaves`, but possibly of other dtypes. For example, `init` may
-        receive float32 parameters, and `average` bfloat16 gradients.
+        receive float32 parameters, while `average` receives bfloat16 gradients.
         """
         raise NotImplementedError
 
@@ -102,18 +101,17 @@ class Compressor(Protocol):
           A triple `(own, mean, memory)`. The list `own` holds this worker's arrays
           after compression and decompression. Error feedback stores the difference
           `leaves - own` as the residual. The list `mean` must be bitwise equal on all
-          workers. It should equal the mean of `own` over all workers. Error feedback
-          cannot correct a difference between `mean` and the true average of `own`.
-          `memory` is the compressor's updated state, which the next call receives. The
-          arrays in `own` and `mean` must have the same shapes as those in `leaves`. The
-          dtypes of `mean` must also match those of `leaves`, but the dtypes of `own`
-          may be wider. To average half-precision arrays, you can call
-          `exchange.rounded_mean(tree)`. That method returns the mean, rounded to
-          half precision, and a correction. The correction is this worker's share of the
-          rounding error. The mean of all workers' corrections equals the rounded mean
-          minus the exact mean. Add the correction to `own` in float32 before you return
-          `own`. The residual `leaves - own` then includes the rounding error, so a
-          later exchange makes up for this error.
+          workers. It should equal the average of `own` over all workers, because error
+          feedback cannot correct a deviation from that average. `memory` is the
+          compressor's updated state, which the next call receives. The arrays in `own`
+          and `mean` must have the same shapes as those in `leaves`. The dtypes of
+          `mean` must also match those of `leaves`, but the dtypes of `own` may be
+          wider. To average half-precision arrays, you can call
+          `exchange.rounded_mean(tree)`. That method rounds the mean to half precision,
+          and divides the rounding error among the workers. It returns the rounded mean,
+          and this worker's share of the error. Add this share to `own` in float32
+          before you return `own`. The residual `leaves - own` then includes the
+          rounding error, so a later exchange makes up for this error.
         """
         raise NotImplementedError
 
@@ -123,10 +121,10 @@ class Codec:
 
     A codec is *linear* if, for a given PRNG key, `compress` and `decompress` are both
     linear functions, up to floating-point rounding. For a linear codec, all workers use
-    the same key, and an all-reduce can average their payloads. For a codec that is not
-    linear, each worker uses its own key. For such a codec, the inherited method
-    `average` gathers the payloads of all workers, decompresses them, and averages the
-    results.
+    the same key, and an all-reduce can average their payloads, the compressed arrays.
+    For a codec that is not linear, each worker uses its own key. The method `average`
+    then gathers the payloads of all workers, decompresses them, and averages the
+    results. Your subclass inherits this method.
 
     Attributes:
       linear: Whether the codec is linear. The library trusts this attribute, and does

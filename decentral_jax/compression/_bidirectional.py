@@ -26,9 +26,9 @@ MIN_PART_BYTES = 4 * 4096
 class Bidirectional:
     """The compressor that the function `bidirectional` constructs.
 
-    It is not a `Codec`, because a codec compresses without communicating. This
-    compressor needs two exchanges among all workers to compute one mean. Algorithms
-    that require a codec, such as `dj.choco_sgd`, do not accept it.
+    This compressor also compresses the workers' mean, so it needs two exchanges among
+    all workers. A `Codec` compresses without communicating, so this compressor is not a
+    codec. Algorithms that require a codec, such as `dj.choco_sgd`, do not accept it.
     """
 
     codec: Codec
@@ -43,9 +43,9 @@ class Bidirectional:
     ) -> tuple[Leaves, Leaves, PyTree]:
         """Approximates the mean of the leaves over all workers, in two exchanges.
 
-        The leaves are cut into one part per worker. Each worker receives compressed
-        versions of its part from all other workers, and averages them with its own
-        version. It then sends the compressed mean to all others. See
+        Each worker cuts its leaves into one part per worker, and sends part `k`,
+        compressed, to worker `k`. Worker `k` averages the parts that it receives with
+        its own part `k`. It then sends the compressed mean to all others. See
         `Compressor.average` for the arguments and the results.
         """
         n, me = exchange.size, exchange.index
@@ -163,16 +163,16 @@ def bidirectional(codec: Codec, back: Codec | None = None) -> Bidirectional:
     `bidirectional`, each worker sends its whole compressed update to each of the
     :math:`n - 1` other workers.
 
-    If you pass the result of `bidirectional` to `dj.error_feedback`, later exchanges
-    make up for the errors of both codecs, :math:`C` and :math:`C'`.
+    If you use this compressor in `dj.error_feedback`, later exchanges make up for the
+    errors of both codecs, :math:`C` and :math:`C'`.
 
     Leaves smaller than :math:`n` times 16 KiB are concatenated before they are divided
-    into parts. Several leaves can therefore be compressed as one array. The codec
-    `sign`, for example, sends a single magnitude for all leaves in such an array. The
-    codec decodes every entry as plus or minus that magnitude. A leaf of zeros, such as
-    the update of a frozen parameter, could thus arrive with nonzero values. To prevent
-    this, each worker sends one extra bit per small leaf, which says whether the leaf is
-    all zeros. A leaf that is zero on all workers thus stays zero.
+    into parts. One part can therefore hold entries of several leaves. The codec `sign`,
+    for example, sends a single magnitude per part, and decodes every entry as plus or
+    minus that magnitude. A leaf of zeros, such as the update of a frozen parameter,
+    could thus arrive with nonzero values. To prevent this, each worker sends one extra
+    bit per small leaf. The bit says whether the leaf is all zeros. A leaf that is zero
+    on all workers thus stays zero.
 
     Args:
       codec: :math:`C`, the codec for the updates, such as `chunked_top_k` or `sign`. Do

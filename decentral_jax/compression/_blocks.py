@@ -22,10 +22,11 @@ class BlockQuantize(Codec):
     def compress(
         self, key: jax.Array | None, x: jax.Array
     ) -> tuple[jax.Array, jax.Array]:
-        """Returns the packed bits of all entries, and the mean magnitudes.
+        """Returns `bits` bits per entry, packed in bytes, and an array of magnitudes.
 
-        Each block has one mean magnitude if `bits` is 1, and two if `bits` is 2. The
-        magnitudes have the shape `[bits, number of blocks, 1]`.
+        With `bits=1`, the array holds the mean magnitude of each block of entries. With
+        `bits=2`, it holds two means per block, for the small and the large entries. Its
+        shape is `[bits, number of blocks, 1]`.
         """
         blocks = self._in_blocks(wide(x))
         sizes = jnp.abs(blocks)
@@ -83,8 +84,8 @@ def block_quantize(bits: int, *, block: int = 512) -> BlockQuantize:
     which group the entry belongs. The worker also sends the mean magnitude of each
     group.
 
-    Let :math:`S` be the group to which an entry belongs. With one bit, :math:`S` is the
-    whole block. The receiver multiplies the entry's sign by the mean magnitude of
+    Let :math:`S` be the group to which an entry belongs. With `bits=1`, the whole block
+    is one group. The receiver multiplies the entry's sign by the mean magnitude of
     :math:`S`:
 
     .. math:: C(x)_k = \mathrm{sgn}(x_k) \, \frac1{|S|} \sum_{l \in S} |x_l|

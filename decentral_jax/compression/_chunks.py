@@ -48,7 +48,7 @@ class ChunkedTopK(Codec):
         return *places, pack(eighths(code.T), self.bits), ranges
 
     def decompress(self, key: jax.Array, payload: PyTree, like: Like) -> jax.Array:
-        """Returns the kept entries, and 0 in all other places."""
+        """Returns an array with each sent value at its position, and 0 elsewhere."""
         size = math.prod(like.shape)
         count, width, k = self._layout(size)
         if self.bits is None:

@@ -193,11 +193,11 @@ def cosine_top_k(
 
     All tiles of a leaf have the same shape. Each of the two axes is cut into as few
     equal pieces as possible, of at most `tile` entries each. For example, with
-    `tile=64`, an axis of 96 entries is cut into two pieces of 48. For some axes longer
-    than `tile`, this rule would give pieces shorter than `tile / 2`. Such an axis is
-    padded with zeros before it is cut. For example, 67 is prime, so with `tile=64`,
-    equal pieces would have only one entry each. An axis of 67 entries is therefore
-    padded to 68, and cut into two pieces of 34.
+    `tile=64`, an axis of 96 entries is cut into two pieces of 48. But 67 is prime, so
+    equal pieces of an axis of 67 entries would have only one entry each. The codec
+    therefore pads this axis with zeros to 68 entries, and cuts it into two pieces
+    of 34. In general, an axis longer than `tile` is padded if its pieces would
+    otherwise be shorter than `tile / 2`.
 
     Args:
       k: Number of coefficients to keep per tile. If a tile has fewer than `k`

@@ -20,11 +20,10 @@ from decentral_jax.compression._base import (
 class LowRank:
     r"""The compressor that the function `low_rank` constructs.
 
-    It is not a `Codec`, because a codec compresses without communicating. This
-    compressor needs two exchanges among all workers to compute one mean. Algorithms
-    that require a codec, such as `dj.choco_sgd`, do not accept it. The compressor
-    approximates a matrix by the product of a left factor :math:`\hat P` and a
-    transposed right factor :math:`Q`; see `low_rank`.
+    It approximates a matrix by `left @ right.T`, the product of a left and a right
+    factor with `rank` columns each. Computing each factor takes one exchange among all
+    workers. A `Codec` compresses without communicating, so this compressor is not a
+    codec. Algorithms that require a codec, such as `dj.choco_sgd`, do not accept it.
     """
 
     rank: int
@@ -71,7 +70,7 @@ class LowRank:
         return own, mean, tuple(unstack(list(map(_unit_columns, means, memory))))
 
     def applies_to(self, x: jax.Array) -> bool:
-        """Returns whether the two factors together have fewer entries than `x`."""
+        """Returns whether sending two factors in place of the leaf `x` saves bytes."""
         if x.ndim < 2 or not x.size:
             return False
         rows, columns = x.size // x.shape[-1], x.shape[-1]
@@ -141,12 +140,12 @@ def orthonormal(left: jax.Array) -> jax.Array:
 def low_rank(rank: int) -> LowRank:
     r"""Constructs a PowerSGD compressor, which sends a matrix as two thin factors.
 
-    Let :math:`M_i` be the matrix of worker :math:`i`. The workers approximate the mean
-    of these matrices with two thin factors of `rank` columns each. The left factor is
-    called :math:`\hat P`, and the right factor :math:`Q'`; the prime marks a new value,
-    not a transpose. The workers start from a guess :math:`Q` for the right factor,
-    which is random in the first training step. They then compute each factor with one
-    all-reduce, by a method known as power iteration:
+    Each worker :math:`i` has its own matrix :math:`M_i`, such as its gradient for one
+    layer. The workers approximate the mean of these matrices by the product of a left
+    and a right factor, with `rank` columns each. They start from a guess :math:`Q` for
+    the right factor. In the first training step, this guess is random. The workers then
+    compute the left factor :math:`\hat P` and a new right factor :math:`Q'`, with one
+    all-reduce each. This method is known as power iteration:
 
     .. math::
        \hat P = \mathrm{orth}\Bigl(\frac1n \sum_i M_i Q\Bigr), \qquad

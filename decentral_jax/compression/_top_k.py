@@ -48,7 +48,7 @@ class TopK(Codec):
         return flat[positions], positions
 
     def decompress(self, key: jax.Array, payload: PyTree, like: Like) -> jax.Array:
-        """Returns the kept entries, and 0 in all other places."""
+        """Returns an array with each sent value at its position, and 0 elsewhere."""
         values, positions = payload
         zeros = jnp.zeros(math.prod(like.shape), like.dtype)
         return put(zeros, positions, values).reshape(like.shape)

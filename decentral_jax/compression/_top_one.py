@@ -45,7 +45,7 @@ class TopOne(Codec):
         return values.reshape(-1), positions.reshape(-1)
 
     def decompress(self, key: jax.Array, payload: PyTree, like: Like) -> jax.Array:
-        """Returns the kept entries, and 0 in all other places."""
+        """Returns an array with each sent value at its position, and 0 elsewhere."""
         if not math.prod(like.shape):
             return jnp.zeros(like.shape, like.dtype)
         return self._shaped(self._rows(payload, self._sum_shape(like)), like)
