@@ -98,11 +98,12 @@ class Checkpoints:
     However, if the object restores a checkpoint, it continues that checkpoint's run.
     Later saves then also delete that run's old checkpoints.
 
-    If you have removed a field from a named tuple, a dataclass, or a train state,
-    `restore` skips the saved field with a warning. The `Checkpoints` object then starts
-    a new run instead of continuing the old one. The old checkpoints, which still hold
-    the field, are thus not deleted. If you have removed an array from a dictionary or
-    from an nnx module, `restore` raises an error instead.
+    A checkpoint may hold a field that you have since removed from a named tuple, a
+    dataclass, or a train state. `restore` skips such a field with a warning. The
+    `Checkpoints` object then starts a new run instead of continuing the old one. The
+    old checkpoints, which still hold the field, are thus not deleted. If you have
+    removed an array from a dictionary or from an nnx module, `restore` raises an error
+    instead.
 
     Once a new checkpoint is complete, the `Checkpoints` object cleans up the folder:
 
@@ -270,8 +271,8 @@ class Checkpoints:
         in the names, sizes, or order of their worker axes. The saved state of the old
         workers is then converted for the new workers:
 
-        - All workers start with the same parameters: those that `dj.eval_params`
-          returns for the old workers.
+        - All new workers start from the model that `dj.eval_params` returns for the old
+          workers. For most algorithms, this is the mean of the old workers' models.
         - Each optax transformation keeps its state if the arrays of that state, such as
           Adam's moments, were equal on all old workers. If any of these arrays differed
           between the old workers, the whole state of that transformation is initialized
@@ -302,29 +303,28 @@ class Checkpoints:
             parameters. If the state holds several optimizers, this one function is used
             for all of them. You can omit `init` if you use an nnx optimizer, or if
             `like` is a single train state with the field `tx`.
-          parts: Tells `restore` where the parameters and their optimizer state are. It
-            is a function that receives the state that you pass as `like` (a tuple, if
-            you pass several trees). The function returns the pair `(params, opt_state)`
-            or `(model, optimizer)`. With several optimizers, return a list of such
-            pairs. The function must only pick subtrees, as
-            `lambda s: (s["weights"], s["opt"])` does, because it receives placeholders
-            instead of the arrays. With one optimizer, you can usually omit `parts`. The
-            calls `restore(params, opt_state, ...)` and `restore(model, optimizer, ...)`
-            do not need it. Neither does a single train state with the fields `params`
-            and `opt_state`. The argument or field `params` may be a dictionary of Flax
+          parts: A function that picks the parameters and their optimizer state out of
+            `like`, such as `lambda s: (s["weights"], s["opt"])`. If `like` is several
+            trees, the function receives them as a tuple. The function returns the pair
+            `(params, opt_state)` or `(model, optimizer)`. With several optimizers,
+            return a list of such pairs. The trees that the function receives hold
+            placeholders instead of arrays, so it must not compute with them. With one
+            optimizer, you can usually omit `parts`. The calls
+            `restore(params, opt_state, ...)` and `restore(model, optimizer, ...)` do
+            not need it. Neither does a single train state with the fields `params` and
+            `opt_state`. In these cases, `params` may also be a dictionary of Flax
             variables such as `{"params": ..., "batch_stats": ...}`. You can also omit
             `parts` for a dictionary or object that holds both an nnx optimizer and an
             nnx model. The model's key or attribute should be named `model`.
-          integers: A function `(path, old)` that gives the new workers their integer
-            arrays when the workers have changed. It is called for an array that
-            differed between the old workers, such as a count of tokens. `path` is a
-            string that locates the array in the state, and `old` is a NumPy array
-            `[old workers, ...]`. Return an array `[new workers, ...]`, or one worker's
-            array, which all new workers then get.
+          integers: A function `(path, old)` that converts an integer array for the new
+            workers. `restore` calls it if the array differed between the old workers,
+            as a count of tokens may. `path` is a string that locates the array in the
+            state, and `old` is a NumPy array `[old workers, ...]`. Return an array
+            `[new workers, ...]`, or one worker's array, which all new workers then get.
 
         Returns:
-          A `Restored`, whose state is on the workers' devices. None if there is no
-          complete, undamaged checkpoint.
+          A `Restored` object, whose state is on the workers' devices, or None if there
+          is no complete, undamaged checkpoint.
 
         Raises:
           ValueError: If the saved arrays do not fit `like`, for example because a shape
@@ -405,7 +405,7 @@ class Checkpoints:
             ) from error
 
     def close(self) -> None:
-        """Waits like `wait`, and ends the background threads."""
+        """Calls `wait` to complete the last save, and ends the background threads."""
         try:
             self.wait()
         finally:

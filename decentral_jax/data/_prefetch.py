@@ -55,12 +55,11 @@ class Prefetcher(Iterator[PyTree]):
         return batch
 
     def get_state(self) -> PyTree:
-        """Returns the position in the data up to which your loop has taken batches.
+        """Returns the position in the data after the last batch that `next` returned.
 
-        Batches that have been prefetched, but that `next` has not returned yet, do not
-        count. To continue at this position, pass the result to `set_state` of a
-        `Prefetcher`, or to `set_state` of the original iterator that you gave to
-        `prefetch`.
+        Batches that have only been prefetched count as unread. To continue at this
+        position, pass the result to `set_state` of a `Prefetcher`, or to `set_state` of
+        the original iterator that you gave to `prefetch`.
 
         Raises:
           TypeError: If the wrapped iterator has no method `get_state`.

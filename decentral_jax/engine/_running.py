@@ -93,10 +93,10 @@ def run(
     With `synchronous=True`, the master waits for all workers that have batches left.
     The new model state is the mean of the states that these workers return. With or
     without `synchronous`, the running averages of BatchNorm adapt more slowly than with
-    one worker. With `synchronous=True`, adapting takes about n times as many batches in
-    total as with one worker. In asynchronous training, adapting takes up to about 2n
-    times as many batches. If a run is short and has many workers, use a smaller
-    momentum for BatchNorm.
+    one worker. With `synchronous=True`, these averages need about n times as many
+    batches to adapt, counting the batches of all workers. In asynchronous training,
+    they need up to about 2n times as many. If a run is short and has many workers, use
+    a smaller momentum for BatchNorm.
 
     Only floating-point values of the model state are averaged. The master copies the
     other values, such as counters and PRNG keys, from the worker that sent the
@@ -135,12 +135,11 @@ def run(
         has batches left, and applies the mean of these gradients. The last update
         averages only as many gradients as are needed to reach `num_gradients`.
       max_staleness: Upper bound on the staleness of a gradient, or None for no bound.
-        In asynchronous training, the bound must be at least `num_workers - 1`. A
-        smaller bound cannot be met, because the master applies the workers' first
-        gradients one at a time. All these gradients are computed from the initial
-        parameters, so the last one is at least `num_workers - 1` updates old. To keep a
-        slow worker's gradient within the bound, the master may hold back the gradients
-        of fast workers.
+        In asynchronous training, the bound must be at least `num_workers - 1`. The
+        reason is that all workers compute their first gradient from the initial
+        parameters. The master applies these gradients one at a time, so the last one is
+        at least `num_workers - 1` updates old. To keep a slow worker's gradient within
+        the bound, the master may delay applying the gradients of fast workers.
       devices: Devices to which the workers are assigned in round-robin order, if the
         workers are threads (see `actors`). The default is all devices of this process.
         The master uses the first device.
@@ -158,8 +157,8 @@ def run(
       max_failures: Maximum total number of times that a failed worker is replaced. One
         more failure ends the run with an error.
       max_refused: Maximum number of gradients in a row that may contain NaN or
-        infinity. The master does not apply such gradients. If one more arrives, the run
-        ends with an error.
+        infinity. The master does not apply such gradients. If this limit is exceeded,
+        the run ends with an error.
       on_progress: A function that the master calls with a `Progress` after each update.
         To show a progress line, pass `progress_line()`. The master waits until this
         function returns.
@@ -170,11 +169,10 @@ def run(
         in the returned `Run`, such as `metrics` and `seconds`, include the training
         before the checkpoint. With one worker on a CPU, a resumed run ends with the
         same parameters as an uninterrupted run, bit for bit. With several workers on a
-        CPU, the parameters are also identical if `synchronous=True` and every update
-        includes a gradient from every worker. An update lacks a worker's gradient if
-        that worker has run out of batches. The last update of a run can also lack some
-        gradients; see `synchronous`. To extend a finished run, pass a larger
-        `num_gradients`.
+        CPU, the same holds if `synchronous=True` and every update includes a gradient
+        from every worker. This condition fails if a worker runs out of batches, or if
+        `num_gradients` is not a multiple of `num_workers`. To extend a finished run,
+        pass a larger `num_gradients`.
       checkpoint_every: Number of applied gradients between two checkpoints. With
         `synchronous=True`, one update applies several gradients. A checkpoint is then
         saved after each update that reaches or passes a multiple of `checkpoint_every`.

@@ -224,12 +224,13 @@ class CSV(_RowFile):
     """Writes comma-separated values: a header, and one row per call of `log`.
 
     In a new file, the first call determines the columns: `step`, and the metrics of
-    that call. If a call lacks the metric of a column, that cell stays empty. If you log
-    a metric that has no column, `log` raises a `ValueError`.
+    that call. If a later call omits one of these metrics, its cell stays empty. If you
+    log a metric that has no column, `log` raises a `ValueError`.
 
-    The arguments `path` and `start` work as in `JSONLines`. With `start=100`, the
-    logger continues an existing file, and removes its rows after step 100. A continued
-    file keeps its columns, unless all rows are removed.
+    To continue an existing file at `path` after a restart, pass the step of the
+    restored checkpoint as `start`; see `JSONLines` for details. With `start=100`, the
+    logger removes the rows after step 100, and keeps the columns. If no row remains,
+    the next call of `log` determines the columns anew.
 
     A crash can cut off the last row of a file, which then lacks its line break. When
     the logger continues such a file, it removes the last row if cells are missing, or

@@ -88,8 +88,8 @@ class Peer:
     A peer that starts late or falls behind copies the model of a neighbor :math:`j`. If
     both peers use the same outer optimizer, the copy consists of the model :math:`z_j`
     and the state of that optimizer. If the two peers' outer optimizers have states of
-    different shapes, the peer copies the result of the neighbor's local steps, and
-    initializes its own outer optimizer again.
+    different shapes, the peer instead copies the model that the neighbor's local steps
+    have produced. The peer then initializes its own outer optimizer again.
 
     If the environment variable `DECENTRAL_JAX_KEY` holds a secret key, the peer
     encrypts its messages, and answers only peers that have the same key. The command
@@ -107,20 +107,20 @@ class Peer:
       addresses: Host and port of each peer, such as "127.0.0.1:7000". The default is
         the comma-separated list in the environment variable `DECENTRAL_JAX_PEERS`.
       bind: Host and port to listen on, if they differ from the address at which other
-        peers reach this peer. If you pass both `join` and `bind=""`, the peer opens no
-        port, and only makes outgoing connections. Without `join`, `bind=""` has no
-        effect.
+        peers reach this peer. With `bind=""`, the peer opens no port, and only makes
+        outgoing connections. However, `bind=""` is ignored unless you also pass the
+        argument `join` (see below).
       staleness: Number of steps by which a neighbor's model may be out of date. With 0,
         the peer waits for its neighbors' models of the current step, until they arrive
         or `timeout` expires. With None, the peer does not wait for new models. From
         each connected neighbor, it uses the latest model that has arrived.
       timeout: Seconds to wait for a neighbor that is connected, but sends no model. A
         slow transfer does not cause a timeout, as long as data keeps arriving. If this
-        peer's current step took longer than `timeout`, the step's duration replaces
-        `timeout`. For example, after a step of 30 seconds, the peer waits up to 30
-        seconds, even with `timeout=10`. With `outer`, all local steps since the
-        previous exchange count as one step here. After a timeout, the peer takes its
-        steps without waiting for that neighbor, until it hears from the neighbor again.
+        peer's current step took longer than `timeout`, the peer may wait as long as the
+        step took. For example, after a step of 30 seconds, the peer waits up to 30
+        seconds, even with `timeout=10`. With `outer`, the peer may likewise wait as
+        long as all its local steps since the previous exchange took. Once a neighbor
+        has timed out, later steps do not wait for it until it responds again.
       meet: Maximum number of seconds that the constructor waits for all neighbors to
         connect.
       record: Folder in which the peer logs which neighbors' models it has used in each
@@ -147,8 +147,8 @@ class Peer:
       radius: Limits the harm that a neighbor with a bad model can do. Before averaging,
         the peer clips the difference between each neighbor's model and its own, so that
         the norm of the difference is at most `radius`. `dj.clipped_gossip` clips in the
-        same way. A peer may copy a neighbor's model after starting late or falling
-        behind. That copy is not clipped.
+        same way. Nothing is clipped when a peer copies a neighbor's model after
+        starting late or falling behind.
       announce: Host and port at which other peers can reach this peer; only for use
         with `join`. For example, suppose that a router forwards its port 9000 to port
         7000 of this machine. Then pass `announce="<public IP>:9000"` and
@@ -292,8 +292,9 @@ class Peer:
         restarted peer normally copies a neighbor's state, and does not need the saved
         values. If `step` is 0 after a restart, the peer has found no neighbor to copy
         from. In that case, assign the saved values to `outer_state` and `step` before
-        the first local step. Then train from a copy of `z` that has the original dtypes
-        of your parameters. Do not donate the arrays of this pair to a jitted function.
+        the first local step. Then copy `z`, cast the copy to the dtypes of your
+        parameters, and train from it. Do not donate the arrays of `outer_state` to a
+        jitted function.
         """
         return self._outer and self._outer.state
 
@@ -321,12 +322,11 @@ class Peer:
         weights. If you passed `record` to `Peer`, `weight` must be 1.
 
         Raises:
-          RuntimeError: If `python -m decentral_jax.launch` has restarted this peer too
-            late. A restarted peer normally copies the model of a neighbor that is still
-            training. The restart is too late if no such neighbor answers, and another
-            peer has already finished. If you have a checkpoint, you can avoid the
-            error: set `Peer.step` to the saved step before this call, and pass the
-            saved model as `params`.
+          RuntimeError: If `python -m decentral_jax.launch` has restarted this peer
+            after another peer has finished, and no neighbor that is still training
+            answers. The restarted peer then has no model to copy. If you have a
+            checkpoint, you can avoid the error: set `Peer.step` to the saved step
+            before this call, and pass the saved model as `params`.
         """
         weight = float(check_interval("weight", weight, 0, 2.0**63, "neither"))
         if weight != 1 and self._record is not None:
@@ -369,15 +369,15 @@ class Peer:
         Call this method in every peer, after the last step. It waits for each neighbor,
         until that neighbor calls `finish` too or disconnects. Normally, all connected
         peers get the same result, bit for bit. The results can differ if, for example,
-        a connection fails during this call. In the mean, the models count equally. The
+        a connection fails during this call. All models have the same weight. The
         arguments `compressor` and `radius` of `Peer`, which compress and clip models
         during training, do not apply here. Models with NaN or infinity are left out.
 
         To compute the mean, peers relay each other's models from neighbor to neighbor.
-        If a peer ends before or during `finish`, the mean can therefore lack that
-        peer's model, and also the models that the peer would have relayed. If the mean
-        lacks any model, a warning is logged. If you passed `join` to `Peer`, peers that
-        have left before this call cause no warning.
+        If a peer's process exits before or during `finish`, the mean can therefore lack
+        that peer's model, and also the models that it was supposed to relay. If the
+        mean lacks any model, a warning is logged. However, with `Peer(join=...)`, peers
+        that have left before this call do not count as missing.
         """
         self._check_open()
         own, is_sound = self._models.pack(params)
@@ -428,10 +428,10 @@ class Peer:
 
         Neighbors may still need the last model that this peer has passed to `start`.
         This method first waits up to `timeout` seconds for them to receive that model.
-        With `timeout=None`, it waits as long as the transfers make progress. In that
-        case, it gives up on a silent neighbor after the time that you set with
-        `Peer(timeout=...)`. It allows 10 extra seconds if a transfer to or from that
-        neighbor has already begun.
+        With `timeout=None`, it waits as long as the transfers make progress. It still
+        gives up on a neighbor that stays silent for the time that you set with
+        `Peer(timeout=...)`. This time is extended by 10 seconds if a transfer to or
+        from that neighbor has already begun.
         """
         with self._transport.protocol() as protocol:
             protocol.ignored = frozenset(self.ignored)
@@ -630,10 +630,12 @@ class Pending:
 
         This method waits until it has a recent model from each neighbor. A model is
         recent if it is at most `staleness` steps out of date (see `Peer`). With
-        `staleness=None`, the method does not wait for new models. The method waits at
-        most `timeout` seconds. With `timeout=None`, it waits as long as the transfers
-        make progress. It still gives up on a neighbor that sends no model, after the
-        time that you set with `Peer(timeout=...)`.
+        `staleness=None`, the method does not wait for new models.
+
+        The argument `timeout` limits the wait, in seconds. With `timeout=None`, the
+        method waits as long as the transfers make progress. It still gives up on a
+        neighbor that sends no model within the time that you set with
+        `Peer(timeout=...)`.
 
         If you passed `outer` to `Peer`, the result is the model after the outer step.
         With or without `outer`, a peer that has fallen behind its neighbors may get a

@@ -35,19 +35,19 @@ class ReplayState(NamedTuple):
     """State of `replay`."""
 
     count: jax.typing.ArrayLike  # Number of `update` calls so far, an int32 scalar.
-    # This worker's most recent models, which other workers may still need. With a
-    # `compressor`, this field instead holds approximations of these models. The
-    # neighbors build the same approximations from the compressed messages. Each leaf
-    # has the shape [D, ...], where D is the number of stored models. Each model has a
-    # serial number t. Normally, t is the peer's step number. `Trace.numbers` describes
-    # the exception. Model t is stored in row t % D of each leaf. If you passed `outer`,
-    # this field is a pair. The first entry holds the models. The second holds the
-    # `Peer.outer_state` that was saved with each model.
+    # This worker's most recent models, which other workers may still need. Each leaf
+    # has the shape [D, ...], where D is the number of stored models. The model of step
+    # t is stored in row t % D. If the peer has repeated a step number, t is instead the
+    # model's serial number from `Trace.numbers`. With a `compressor`, the stored models
+    # are the approximations that the neighbors build from this worker's compressed
+    # messages. With `outer`, this field is a pair: the stored models, and the
+    # `Peer.outer_state` that belongs to each of them.
     recent: optax.Params
-    # State of `optimizer`. With `outer` or `compressor`, this field is a dictionary
-    # that holds that state under "local". With `outer`, the key "outer" holds
-    # `Peer.outer_state`. With `compressor`, "public" holds the current approximation of
-    # the model, and "is_whole" says whether the next message is a whole model.
+    # State of the `optimizer` that you passed to `replay`. With `outer` or
+    # `compressor`, this field is a dictionary, and the optimizer's state is under the
+    # key "local". With `outer`, the key "outer" holds `Peer.outer_state`. With
+    # `compressor`, "public" holds the neighbors' approximation of this worker's model,
+    # and "is_whole" says whether the worker will next send its model uncompressed.
     inner: optax.OptState
 
 
@@ -88,18 +88,20 @@ def replay(
 
     The trace sorts the steps of all peers into groups that can be computed at the same
     time. These groups are called *rounds*, but they are not the rounds of gossip. In a
-    round of the trace, each peer finishes at most one step. Each call of `update`
-    normally replays one round. If the peers used an outer optimizer, pass it as
-    `outer`. A round then takes `period` calls, one for each local step.
+    round of the trace, each peer finishes at most one step. `replay` returns an optax
+    optimizer, and each call of its `update` normally replays one round.
     `trace.steps[k, i]` is the step that peer `i` is working on in round `k`. In that
     round, give worker `i` the batch that the peer used in that step.
 
     One step of a slow peer can span several rounds. The worker that replays this peer
-    computes gradients in each of these rounds. Without `outer`, the worker uses only
-    the gradients from the last of these rounds. With `outer`, one step of the trace
-    consists of `period` local steps, followed by a wait for the neighbors' models. The
-    local steps all fall in the round in which the step begins. In any later rounds of
-    that step, the peer only waits, so the worker ignores the gradients of those rounds.
+    computes gradients in each of these rounds, but uses only those from the last one.
+
+    If the peers used an outer optimizer, pass it as `outer`. Each peer then repeats a
+    cycle of `period` local steps and one exchange, and `trace.steps` counts these
+    cycles. Replaying one round takes `period` calls of `update`. If a cycle spans
+    several rounds, the worker takes all the local steps in the first round. In the
+    remaining rounds, the peer was only waiting for its neighbors' models, so the worker
+    ignores its gradients.
 
     If a peer restarted and copied a neighbor's model, its worker copies that model too,
     and initializes its optimizer state again. After the last round of the trace, the

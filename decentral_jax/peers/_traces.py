@@ -45,26 +45,26 @@ class Trace:
     """Says which neighbors' models each peer used in each step of a run.
 
     Which models a peer uses depends on timing, so `replay` needs a trace to repeat the
-    run. The trace sorts the steps of all peers into groups, called *rounds*. These are
-    not the rounds of gossip, in which every peer takes part. In a round, each peer
-    finishes at most one step. Each step goes into the first possible round in which all
-    the models that it used are available. A peer may thus finish no step for several
-    rounds, while its neighbors compute the models that it needs. No step needs the
-    result of another step of the same round. A replay can therefore compute all steps
-    of a round at the same time.
+    run. The trace sorts the steps of all peers into groups, called *rounds*. Unlike a
+    round of gossip, such a round need not include every peer. In a round, each peer
+    finishes at most one step. A peer finishes its next step in the first round in which
+    the neighbors' models for that step exist. A peer may thus finish no step for
+    several rounds, while its neighbors compute the models that it needs. No step needs
+    the result of another step of the same round. A replay can therefore compute all
+    steps of a round at the same time.
 
-    In the shapes below, K is the number of rounds, and n is the number of peers.
+    In the shapes below, K is the number of rounds, and n is the number of peers. The
+    entry `[k, i]` of an array describes peer `i` in round `k`.
 
     Attributes:
       steps: The step that each peer is working on in each round, `[K, n]`. Use it to
         choose the batches of a replay.
-      ends: Whether the peer finishes that step in this round, `[K, n]`.
-      used: Which models the peers used, `[K, n, n]`. The entry `[k, i, j]` says which
-        model of peer `j` was used by peer `i` in round `k`, or is -1 if none was used.
-        A model is identified by its serial number, which is normally the step in which
-        peer `j` sent it. The description of `numbers` says when the serial number
-        differs from the step. Because `used` can be large, it is computed only when it
-        is first needed.
+      ends: Whether the peer finishes its current step in the round, `[K, n]`.
+      used: Which models the peers used, `[K, n, n]`. If peer `i` used a model of peer
+        `j` in round `k`, the entry `[k, i, j]` is the serial number of that model.
+        Otherwise, the entry is -1. The serial number is normally the step in which peer
+        `j` sent the model; see `numbers` for the exception. Because `used` can be
+        large, it is computed only when it is first needed.
       joins: Whether the peer copied a neighbor's model instead of taking a step, for
         example because it started late. The shape is `[K, n]`.
       catches_up: Whether a running peer replaced its model with a neighbor's, because
@@ -268,18 +268,17 @@ def load_trace(folder: str | os.PathLike) -> Trace:
 
     The folder must have one file per peer, so first collect the files from all
     machines. A file may lack the last steps of its peer, for example because a disk was
-    full. The trace also leaves out any steps of other peers that depend on the missing
-    steps, and a warning is then logged.
+    full. Later steps of other peers may depend on these missing steps. `load_trace`
+    leaves out such dependent steps, and logs a warning if there are any.
 
     Raises:
       FileNotFoundError: If the folder has no records.
       ValueError: If a file cannot be read, for example because it is too large, or has
         a newer format than this release knows. The error is also raised if the files
         contain no usable step.
-      ValueError: If the file names are not consecutive. Each file is named after its
-        peer's index: `0.jsonl`, `1.jsonl`, and so on. Peers created with
-        `Peer(join=...)` have random indices, so their file names need not be
-        consecutive.
+      ValueError: If the files are not named `0.jsonl`, `1.jsonl`, and so on, without a
+        gap. The number in a name is the peer's index. Peers created with
+        `Peer(join=...)` have random indices, so gaps are allowed for their files.
 
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp, tempfile

@@ -14,9 +14,9 @@ from decentral_jax.sites._leaves import describe
 class Plan(NamedTuple):
     """The predicted traffic and duration of one round, as `plan` returns them.
 
-    `upload` and `download` are averages over the sites. These two numbers leave out the
-    headers of the exchanged files, and the traffic for snapshots (saved copies of the
-    common model).
+    The fields `upload` and `download` give the bytes per site, averaged over the sites.
+    They leave out the headers of the exchanged files, and the traffic for snapshots
+    (saved copies of the common model).
     """
 
     sites: int

@@ -43,14 +43,14 @@ class Site:
     By default, this exchange of changes runs in the background, while the site keeps
     training. Suppose that the site's steps during the exchange add `d` to its
     parameters. When the exchange ends, the site continues from the new common model
-    plus `d / 2`. Adding all of `d` could overshoot, because the new common model
-    usually includes part of `d` already. The exchanged changes come from the steps just
-    before the exchange, and those steps tend to point roughly in the direction of `d`.
+    plus `d / 2`. The new common model includes the steps from just before the exchange,
+    and those steps tend to point roughly in the direction of `d`. The common model has
+    thus usually moved along `d` already, so adding all of `d` could overshoot.
 
     Sites may start, leave, and crash at any time, even all at once, because the state
-    of the run is kept in the bucket or folder. The first site that finishes uploading
-    its `params` sets the run's initial model. The other sites start from the run's
-    model, not from their own `params`.
+    of the run is kept in the bucket or folder. When a run begins, the first site to
+    finish uploading its argument `params` sets the initial common model. All other
+    sites start from the common model, not from their own `params`.
 
     One site can consist of several processes, if `params` is sharded or replicated
     across the devices of all these processes. Each process must then create a `Site`,
@@ -247,15 +247,18 @@ class Site:
         end.
 
         In an exchange, the sites average their *changes*: the differences between their
-        models and the common model. A change that arrives too late is left out of the
-        average. Once enough sites have uploaded their changes, a round waits for the
-        rest for at most `grace` seconds (an argument of `Site`). A site that the
-        round has waited for in vain logs a warning. The sites also leave out a change,
-        with a warning, if they find that it is damaged, contains NaN or infinity, or is
-        far larger than the other changes. The check for large changes applies only in
-        rounds with at least three changes that are finite and not zero. A site whose
-        change was too large or not finite continues from the common model, and discards
-        the steps that it took during the exchange.
+        models and the common model. Once `quorum` sites have uploaded their changes,
+        the round waits at most `grace` seconds for the other sites. (`quorum` and
+        `grace` are arguments of `Site`.) A change that arrives later is left out of the
+        average. If the round waits for a site but ends without it, that site logs a
+        warning.
+
+        The sites also leave out a change, with a warning, if they find that it is
+        damaged, contains NaN or infinity, or is far larger than the other changes. The
+        check for large changes applies only in rounds with at least three changes that
+        are finite and not zero. A site whose change was too large or not finite
+        continues from the common model, and discards the steps that it took during the
+        exchange.
 
         Args:
           params: This site's parameters after the step.
@@ -269,8 +272,8 @@ class Site:
         Returns:
           The parameters from which to continue training. In most steps, the result is
           `params` itself. If an exchange has just ended, the result is the new common
-          model plus half of this site's parameter updates during the exchange. `Site`
-          explains why only half is added.
+          model plus half of the updates that this site made during the exchange. The
+          description of `Site` explains why only half is added.
         """
         self._check_usable(params)
         if np.ndim(weight):
@@ -305,9 +308,9 @@ class Site:
         return params
 
     def finish(self, params: PyTree) -> PyTree:
-        """Uploads this site's last change, and returns the final common model.
+        """Ends this site's training, and returns the final common model.
 
-        This change comes from the steps that the site has taken since its last upload.
+        The site first uploads the change from its steps since the previous upload.
         If all sites finish at the same `Site.step`, they get the same model, bit for
         bit. This model is also saved in the store, so you can continue the run from it
         later.

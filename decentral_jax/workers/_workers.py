@@ -61,24 +61,23 @@ class Workers:
       further devices stay unused.
     - With fewer devices than workers, each device runs the same number of workers in a
       `jax.vmap`. This is called *folding*. A single device can run all workers.
-    - The argument `inner` gives each worker a block of several devices. The mesh axes
-      within a block are the *inner axes*, and `inner` maps their names to their sizes.
-      Each worker gets its own block if there are enough blocks. Otherwise, several
-      workers share a block.
+    - If you pass the argument `inner`, the devices are divided into blocks, and each
+      worker runs on a whole block. Each worker gets its own block if there are enough
+      blocks. Otherwise, several workers share a block.
 
     Args:
       shape: The number of workers. The default is one worker per device, or one per
         block of devices if you pass `inner`. To arrange the workers in groups, pass a
         mapping from axis names to sizes, with the outermost axis first. For example,
         `{"hub": 4, "worker": 2}` means four groups of two workers, and arrays then have
-        two leading worker axes. If there are fewer devices than workers, the outermost
-        axis is split over the devices first. In the example, four devices would each
-        run one group. If the groups cannot be divided evenly among the devices, a group
-        can span several devices. With `{"hub": 2, "worker": 4}`, four devices would
-        each run half a group. You can also pass a `jax.sharding.Mesh`. `axis_name` then
-        says which axes of the mesh are worker axes. Any other axes of the mesh give
-        each worker several devices. With a mesh, leave out `devices`, `topology`, and
-        `inner`.
+        two leading worker axes. If there are fewer devices than workers, each device
+        runs whole groups where possible. If this example runs on four devices, each
+        device runs one group. If the groups cannot be divided evenly among the devices,
+        a group can span several devices. With `{"hub": 2, "worker": 4}` on four
+        devices, each device runs half a group. You can also pass a `jax.sharding.Mesh`.
+        `axis_name` then says which axes of the mesh are worker axes. If the mesh has
+        other axes, each worker uses all the devices along those axes. With a mesh,
+        leave out `devices`, `topology`, and `inner`.
       devices: The devices to choose from. The default is `jax.devices()`.
       axis_name: Name of the worker axis, if `shape` is a number or a mesh. With a mesh,
         it can also be a tuple of names, with the outermost axis first.
@@ -122,12 +121,12 @@ class Workers:
         them.
       ValueError: If a process of the job would get no worker. This is not checked if
         you pass `devices` or a mesh.
-      ValueError: If the processes pass arguments that give different worker axes, inner
-        axes, or topologies. This is not checked if you pass `devices` or a mesh.
+      ValueError: If the worker axes, the inner axes, or the topology differ between the
+        processes of the job. This is not checked if you pass `devices` or a mesh.
       RuntimeError: If this process is one of several in a job, but you have not called
-        `dj.initialize`. The check recognizes jobs that Open MPI or
-        `python -m decentral_jax.launch --processes N` has started. It is skipped if you
-        pass `devices` or a mesh.
+        `dj.initialize`. `Workers` can detect this mistake in jobs that Open MPI or
+        `python -m decentral_jax.launch --processes N` has started. The check is skipped
+        if you pass `devices` or a mesh.
       TimeoutError: If another process does not create its workers within the timeout of
         `dj.initialize`. If you pass `devices` or a mesh, `Workers` does not wait for
         the other processes.
@@ -247,8 +246,8 @@ class Workers:
 
         The result is usually `Workers.sharding`. However, if each worker has several
         devices, and `x` is already on the workers' devices, the result is `x.sharding`.
-        That sharding also says how each worker's part is split over that worker's
-        devices.
+        Unlike `Workers.sharding`, `x.sharding` may split one worker's part of the array
+        over that worker's devices.
         """
         placed = isinstance(x, jax.Array) and (
             x.sharding.device_set == self.sharding.device_set
@@ -264,8 +263,8 @@ class Workers:
         empty.
 
         To ask XLA to overlap an all-reduce with the backward pass on TPU, you need
-        further options. They are not the default, because the step can then need more
-        memory. To use them, pass the following dictionary to `spmd` as
+        further options. They are not the default, because they can make the step use
+        more memory. To use them, pass the following dictionary to `spmd` as
         `compiler_options`::
 
             workers.compiler_options | {
@@ -282,8 +281,8 @@ class Workers:
         """The indices of the workers that run in this process.
 
         The array has one dimension per worker axis. In a job with a single process, it
-        holds the indices of all workers. For example, two worker axes of size 2 then
-        give `[[0, 1], [2, 3]]`.
+        holds the indices of all workers. For `Workers({"hub": 2, "worker": 2})`, these
+        indices are `[[0, 1], [2, 3]]`.
         """
         numbers = np.arange(self.num_workers).reshape(self.shape)
         found = self.sharding.addressable_devices_indices_map(self.shape).values()
@@ -308,7 +307,7 @@ class Workers:
     def shard(
         self, tree: PyTree, local: bool = False, *, specs: Specs = None
     ) -> PyTree:
-        """Splits arrays along their leading worker axes, onto the workers' devices.
+        """Puts each worker's part of the given arrays on that worker's devices.
 
         Args:
           tree: A pytree of arrays whose leading axes are the worker axes. For eight
@@ -341,8 +340,8 @@ class Workers:
         Raises:
           ValueError: If another process gathers arrays of different shapes or dtypes.
           TimeoutError: If another process does not reach this call within the timeout
-            of `dj.initialize`. You cannot rely on catching this error, because the same
-            timeout can also end the whole job.
+            of `dj.initialize`. When this timeout expires, the whole job may end before
+            you can catch the error.
         """
         return gathered(tree)
 
@@ -412,10 +411,10 @@ class Workers:
         A step counter may decide whether a collective runs, but only if it advances
         equally on all workers. For example, `fn` must not skip the increment when the
         worker's own gradient is NaN, because the workers' counters could then differ.
-        `spmd` treats every integer or Boolean scalar in the arguments of `fn` as a step
-        counter. If such a scalar decides whether a collective runs, `spmd` raises no
-        error. You must give that scalar the same value on all workers, because `spmd`
-        does not compare the values.
+        `spmd` assumes, without checking, that every integer or Boolean scalar in the
+        arguments of `fn` is equal on all workers, as a step counter is. `spmd`
+        therefore raises no error if such a scalar decides whether a collective runs.
+        You must make sure that this scalar really is equal on all workers.
 
         If you pass Flax nnx objects as arguments, `fn` receives copies of them.
         `in_place` decides which changes to these copies are written back to your
@@ -438,11 +437,12 @@ class Workers:
         - If `fn` updates no optimizer, your nnx metrics are updated in place, unless
           `fn` returns them. Nothing else is written back.
 
-        Returning `nnx.state(optimizer)` counts as returning the optimizer. `spmd`
-        recognizes a returned model only by its number of `nnx.Param` variables, so it
-        can mistake returned gradients for the model. If `fn` returns the gradients and
-        the optimizer but not the model, pass `in_place=True`. Without that option, the
-        update of your model can be lost.
+        Returning `nnx.state(optimizer)` counts as returning the optimizer. To tell
+        whether `fn` has returned the model, `spmd` only counts the `nnx.Param`
+        variables in the result. Gradients contain such variables too, so `spmd` can
+        mistake them for the model. If `fn` returns the gradients and the optimizer but
+        not the model, pass `in_place=True`. Without that option, the update of your
+        model can be lost.
 
         With `in_place=None`, changes to *shared arguments* (those that you name in
         `shared_argnames`) are never written back.
@@ -461,16 +461,15 @@ class Workers:
         is a top-level function of this library, such as `dj.eval_params`, you may call
         `spmd` repeatedly: the compiled program is reused.
 
-        If each worker has several devices, XLA could change the sharding of the
-        training state during a step, and the next step would be compiled again. To
-        prevent this, `spmd` gives each result of `fn` the sharding of a matching
-        argument. An argument matches if it has the same structure, shapes, and dtypes
-        as the result. If several arguments match, `spmd` uses the first of them. For
+        If each worker has several devices, XLA may return the training state with a
+        different sharding, which forces the next call to compile again. To prevent
+        this, `spmd` gives each result of `fn` the sharding of a matching argument. For
         example, if `fn` returns `(params, loss)`, the new `params` are sharded like the
-        old ones. Return several results in a tuple or list, because `spmd` treats a
-        returned dictionary as one result. A result never takes its sharding from a
-        shared argument. If the mesh has Explicit axes, `spmd` does not set the
-        shardings of results in this way.
+        old ones. An argument matches if it has the same structure, shapes, and dtypes
+        as the result, and is not named in `shared_argnames`. If several arguments
+        match, `spmd` uses the first of them. Return several results in a tuple or list,
+        because `spmd` treats a returned dictionary as one result. If the mesh has
+        Explicit axes, `spmd` does not set the shardings of results in this way.
 
         Args:
           fn: A function that takes and returns one worker's pytrees. It communicates
@@ -507,16 +506,17 @@ class Workers:
             results, even in steps that send nothing. With `specialize=True`, `spmd`
             keeps a copy of the step counter on the host, and advances the copy just as
             `fn` advances the counter. If the arguments of `fn` hold several counters,
-            `spmd` keeps a copy of each. Before each step, `spmd` uses these copies to
-            pick the program. Each program is compiled when it is first needed. For the
-            same shapes, dtypes, and static arguments, at most 32 such programs are
-            compiled. Any further kinds of steps use the program with conditionals. When
-            `spmd` first sees a counter, for example after you restore a checkpoint, it
-            reads the counter's value from the devices. This read waits until the
-            devices have computed the counter. Even with `specialize=True`, a
-            conditional is not removed if its condition depends on data or differs
-            between workers. `specialize` has no effect if you call the returned
-            function inside another `jax.jit`.
+            `spmd` keeps a copy of each. Before each step, `spmd` works out from these
+            copies which branches the step will take, and runs a program that contains
+            only those branches. Each program is compiled when it is first needed. For
+            the same shapes, dtypes, and static arguments, at most 32 such programs are
+            compiled. Any further kinds of steps run a general program that keeps the
+            conditionals. When `spmd` has no copy of a counter yet, for example after
+            you restore a checkpoint, it waits for the devices to compute the counter,
+            and reads the value from them. Even with `specialize=True`, a conditional is
+            not removed if its condition depends on data or differs between workers.
+            `specialize` has no effect if you call the returned function inside another
+            `jax.jit`.
           compiler_options: XLA options, as in `jax.jit`. The default is
             `Workers.compiler_options`. The options have no effect if you call the
             returned function inside another `jax.jit`.
@@ -524,10 +524,10 @@ class Workers:
         Returns:
           A jitted function that accepts positional and keyword arguments. Each array in
           its arguments and results has a leading axis with one entry per worker. With
-          several worker axes, each array has that many leading axes. For example,
-          `Workers({"hub": 4, "worker": 2})` gives the shape `[4, 2, ...]`. The
-          exceptions are the arguments that you name in `batch_argnames`,
-          `shared_argnames`, or `static_argnames`.
+          several worker axes, each array begins with all of these axes. For example,
+          `Workers({"hub": 4, "worker": 2})` gives the shape `[4, 2, ...]`. Only the
+          arguments that you name in `batch_argnames`, `shared_argnames`, or
+          `static_argnames` have no worker axes.
 
         Raises:
           ValueError: The returned function raises this error if a worker's own data
@@ -541,8 +541,8 @@ class Workers:
             between the workers.
           TimeoutError: If the returned function is about to compile a program, and
             another process does not reach the same call within the timeout of
-            `dj.initialize`. If the program is already compiled and a process is that
-            late, the job ends without an exception that you could catch.
+            `dj.initialize`. If the timeout expires in a call that needs no compilation,
+            the job ends without an exception that you could catch.
 
         Example:
           >>> import decentral_jax as dj, jax.numpy as jnp

@@ -25,9 +25,9 @@ def tunix(store: Any, *, hooks: Any = None, **options: Any) -> Any:
     Args:
       store: The bucket or folder of the run, as in `dj.sites.Site`.
       hooks: Your own `TrainingHooks`, if you have any. A trainer accepts only one
-        object with hooks, so the returned hooks also call yours.
-      **options: Further arguments of `dj.sites.Site`. Leave out the `num_steps` of
-        `Site`. Instead, you must set `max_steps` in the trainer's configuration.
+        `TrainingHooks` object, so the hooks that this function returns also call yours.
+      **options: Further arguments of `dj.sites.Site`. Leave out `num_steps`. The site
+        uses `max_steps` from the trainer's configuration, which you must set.
     """
     check_options(store, options)
     return _Hooks(store, hooks, options)
