@@ -63,16 +63,15 @@ def check_method(
         an all-reduce in every third step: each of 8 workers sends `2 * 7 / 8` times the
         model's 40 bytes. If the topology changes from round to round, the list must
         cover all steps until the topology repeats. If no pattern repeats, pass a list
-        with `steps` numbers. With None, the bytes are not checked.
+        of length `steps`. With None, the bytes are not checked.
       atol: Largest allowed difference between the parameters from `tx` and those from
         `rule`. To keep rounding errors small, let `rule` compute in float64.
       steps: Number of steps to compare, at least 2. The default is normally 26. If the
         messages of `tx` repeat every `k` steps, and `k` is above 26, the default is
         `2 * k + 2`. For example, a period of 50 gives 102 steps. If the messages follow
-        no repeating pattern, `k` is instead the number of steps until `tx` has sent
-        each type of message that occurs in its first 1,000 steps. For example, if
-        compression begins after 100 steps of warm-up, `k` is 101, and the default is
-        204 steps.
+        no repeating pattern, the check looks at the first 1,000 steps, and `k` is the
+        last step that brings a new type of message. For example, if compression begins
+        after 100 steps of warm-up, `k` is 101, and the default is 204 steps.
 
     Raises:
       AssertionError: If the results of `tx` and `rule` differ or are not finite, or if

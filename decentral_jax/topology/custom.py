@@ -1,4 +1,4 @@
-"""Topologies of a user's own graph or mixing matrix."""
+"""Topologies from your own graph or mixing matrix."""
 
 import logging
 from collections.abc import Hashable, Iterable, Mapping
