@@ -9,7 +9,7 @@ Each worker is one index of a named JAX axis, as in `jax.vmap` or `jax.shard_map
 argument `axis_name` is the name of this *worker axis*. With `dj.Workers(n)`, leave
 `axis_name` at its default.
 
-The equations below assume that the optimizer is plain SGD. An argument that does not
+The equations below assume that `optimizer` is plain SGD. An argument that does not
 appear in an equation is assumed to have its default value. The equations use these
 symbols:
 

@@ -109,8 +109,9 @@ class Compressor(Protocol):
           wider. To average half-precision arrays, you can call
           `exchange.rounded_mean(tree)`. That method rounds the mean to half precision,
           and divides the rounding error among the workers. It returns the rounded mean,
-          and this worker's share of the error. Add this share to `own` in float32
-          before you return `own`. The residual `leaves - own` then includes the
+          and this worker's share of the error. The mean of all workers' shares equals
+          the rounded mean minus the exact mean. Add this worker's share to `own` in
+          float32 before you return `own`. The residual `leaves - own` then includes the
           rounding error, so a later exchange makes up for this error.
         """
         raise NotImplementedError

@@ -45,10 +45,10 @@ def kernel_halving(
     Let the difference :math:`d` be the gradient of a pair's first example minus that of
     its second. The workers share a running sum :math:`r`, to which each difference is
     added with a plus or a minus sign. The sign depends on a uniform random number
-    :math:`u` in :math:`[-1, 1]`, scaled by a threshold :math:`a`. If
-    :math:`\langle r, d \rangle \le u a`, then :math:`d` is added to :math:`r`, and the
-    first example goes toward the front. Otherwise, :math:`d` is subtracted from
-    :math:`r`, and the second example goes toward the front.
+    :math:`u` in :math:`[-1, 1]`, scaled by a threshold :math:`a`, which controls how
+    random the sign is. If :math:`\langle r, d \rangle \le u a`, then :math:`d` is added
+    to :math:`r`, and the first example goes toward the front. Otherwise, :math:`d` is
+    subtracted from :math:`r`, and the second example goes toward the front.
 
     The running sum :math:`r` is random, because its terms have random signs. A number
     :math:`\sigma` estimates the standard deviation of :math:`r` along any one

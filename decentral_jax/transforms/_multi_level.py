@@ -99,14 +99,15 @@ def multi_level(
     with share 0 does not count in the averages. All hubs have the same number of
     workers, which is the size of `worker_axis`. To simulate a smaller hub, give it a
     shorter row in `shares`. Workers beyond the end of the row get a share of 0. At
-    least one row must list all workers of its hub.
+    least one row must have the full length, the size of `worker_axis`.
 
     Place this transformation last in a chain. Suppose that the parameters take `b`
     bytes, and that each hub has `n` workers, each on its own device. Every `tau` ticks,
-    each worker sends about `2 b (n - 1) / n` bytes inside its hub. For the gossip
-    between hubs, each hub's mean is cut into `n` parts, one per worker. Each worker
-    sends its part to the worker with the same index in each neighboring hub. For this
-    exchange, a worker sends at most about `hub_topology.max_degree * b / n` bytes.
+    each worker sends about `2 b (n - 1) / n` bytes inside its hub. Every `q * tau`
+    ticks, for the gossip between hubs, each hub's mean is cut into `n` parts, one per
+    worker. Each worker sends its part to the worker with the same index in each
+    neighboring hub. For this exchange, a worker sends at most about
+    `hub_topology.max_degree * b / n` bytes.
 
     Raises:
       ValueError: If `tau` or `q` is below 1, or if `hub_topology` does not meet the

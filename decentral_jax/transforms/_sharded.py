@@ -56,9 +56,9 @@ def sharded(
     the array, so the results can change. The results of most compressors can change,
     too. For example, `top_k` selects the largest entries of each part, and `sign` and
     `quantize` scale each part separately. The results of `dj.clipped_gossip` can also
-    change. It clips the difference between two neighbors' models to a norm of at most
-    `radius`. Inside `dj.sharded`, this limit applies to each device's part of the
-    model, not to the whole model.
+    change. It clips the difference between a worker's model and each neighbor's model
+    to a norm of at most `radius`. Inside `dj.sharded`, this limit applies to each
+    device's part of the model, not to the whole model.
 
     A transformation that needs a worker's whole gradient must come before this wrapper,
     as in `optax.chain(optax.clip_by_global_norm(1.0), dj.sharded(...))`. If
