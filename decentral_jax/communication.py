@@ -172,11 +172,12 @@ def communication_cost(
     `vmap`'s axis are not counted either, because they stay within one device.
 
     On CPU, an all-reduce of bfloat16 arrays sends float32, so its real traffic is twice
-    the count. The other collectives of `jax.lax` also send bfloat16 arrays as float32.
-    To compute a mean without this doubling, give each worker its own device, and call
-    `dj.average(x, wire_dtype="bfloat16")`. That call really sends 16 bits per value. If
-    several workers share a device, however, `dj.average` adds up their arrays on that
-    device, and sends the sum in float32 despite `wire_dtype`.
+    the count. On CPU, the other collectives of `jax.lax` also send bfloat16 arrays as
+    float32. To compute a mean without this doubling, give each worker its own device,
+    and call `dj.average(x, wire_dtype="bfloat16")`. That call really sends 16 bits per
+    value, because it sends the bits as integers. If several workers share a device,
+    however, `dj.average` adds up their arrays on that device, and sends the sum in
+    float32 despite `wire_dtype`.
 
     Args:
       fn: The function to measure. It can be a function that `dj.Workers.spmd` returned,

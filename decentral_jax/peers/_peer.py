@@ -322,11 +322,11 @@ class Peer:
         weights. If you passed `record` to `Peer`, `weight` must be 1.
 
         Raises:
-          RuntimeError: If `python -m decentral_jax.launch` has restarted this peer
-            after another peer has finished, and no neighbor that is still training
-            answers. The restarted peer then has no model to copy. If you have a
-            checkpoint, you can avoid the error: set `Peer.step` to the saved step
-            before this call, and pass the saved model as `params`.
+          RuntimeError: If `python -m decentral_jax.launch` has restarted this peer,
+            no neighbor that is still training has answered, and another peer has
+            finished by the time of this call. The restarted peer then has no model to
+            copy. If you have a checkpoint, you can avoid the error: set `Peer.step` to
+            the saved step before this call, and pass the saved model as `params`.
         """
         weight = float(check_interval("weight", weight, 0, 2.0**63, "neither"))
         if weight != 1 and self._record is not None:
@@ -374,7 +374,7 @@ class Peer:
         during training, do not apply here. Models with NaN or infinity are left out.
 
         To compute the mean, peers relay each other's models from neighbor to neighbor.
-        If a peer's process exits before or during `finish`, the mean can therefore lack
+        If a peer closes or exits before or during `finish`, the mean can therefore lack
         that peer's model, and also the models that it was supposed to relay. If the
         mean lacks any model, a warning is logged. However, with `Peer(join=...)`, peers
         that have left before this call do not count as missing.

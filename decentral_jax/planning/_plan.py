@@ -75,8 +75,9 @@ class PlannedStep:
         suits plain SGD, but not Adam. To get code that suits Adam, pass `optimizer`.
       loss: How much higher the final test loss was with this algorithm than with an
         all-reduce, in this library's experiments with small language models. A range,
-        such as "+0.5 to +2.8%", gives the smallest and the largest increase in these
-        experiments. For algorithms other than `dj.send_less`, this string is empty.
+        such as "+0.5 to +2.8%", gives the smallest and the largest increase among the
+        tasks of these experiments. For algorithms other than `dj.send_less`, this
+        string is empty.
     """
 
     name: str

@@ -359,16 +359,17 @@ class TopologySchedule:
         r"""The factor by which a round shrinks the differences between workers' values.
 
         For example, 0.8 means that each round brings the workers' values about 20%
-        closer to their mean. This rate is an average over the rounds of a period. It
-        assumes the starting values that take longest to agree. A smaller factor means
-        that the workers agree sooner.
+        closer to their mean. This rate is an average over the rounds of a period. It is
+        the worst case over the values that the workers start with. A smaller factor
+        means that the workers agree sooner.
 
         Suppose that this schedule cycles through :math:`P` mixing matrices
         :math:`W_1, \dots, W_P` that are doubly stochastic: no weight is negative, and
         every row and every column sums to one. Let :math:`11^T/n` be the matrix whose
-        entries are all :math:`1/n`, for :math:`n` workers. The factor for all :math:`P`
-        rounds together is the largest singular value of
-        :math:`W_P \cdots W_1 - 11^T/n`. The factor per round is its :math:`P`-th root:
+        entries are all :math:`1/n`, for :math:`n` workers. Together, the :math:`P`
+        rounds multiply the distance of the values from their mean by at most the
+        largest singular value of :math:`W_P \cdots W_1 - 11^T/n`. The factor per round
+        is the :math:`P`-th root of this singular value:
 
         .. math:: \|W_P \cdots W_1 - 11^T/n\|_2^{1/P}
 

@@ -70,14 +70,15 @@ class Workers:
         block of devices if you pass `inner`. To arrange the workers in groups, pass a
         mapping from axis names to sizes, with the outermost axis first. For example,
         `{"hub": 4, "worker": 2}` means four groups of two workers, and arrays then have
-        two leading worker axes. If there are fewer devices than workers, each device
-        runs whole groups where possible. If this example runs on four devices, each
-        device runs one group. If the groups cannot be divided evenly among the devices,
-        a group can span several devices. With `{"hub": 2, "worker": 4}` on four
-        devices, each device runs half a group. You can also pass a `jax.sharding.Mesh`.
-        `axis_name` then says which axes of the mesh are worker axes. If the mesh has
-        other axes, each worker uses all the devices along those axes. With a mesh,
-        leave out `devices`, `topology`, and `inner`.
+        two leading worker axes. If there are fewer devices than workers, the outermost
+        axis is split over the devices first, so that each device runs whole groups
+        where possible. If this example runs on four devices, each device runs one
+        group. If the groups cannot be divided evenly among the devices, a group can
+        span several devices. With `{"hub": 2, "worker": 4}` on four devices, each
+        device runs half a group. You can also pass a `jax.sharding.Mesh`. `axis_name`
+        then says which axes of the mesh are worker axes. If the mesh has other axes,
+        each worker uses all the devices along those axes. With a mesh, leave out
+        `devices`, `topology`, and `inner`.
       devices: The devices to choose from. The default is `jax.devices()`.
       axis_name: Name of the worker axis, if `shape` is a number or a mesh. With a mesh,
         it can also be a tuple of names, with the outermost axis first.
