@@ -56,22 +56,23 @@ def check_method(
       num_workers: Number of workers `n`. For several axes of workers, pass a dictionary
         from their names to their sizes.
       bytes_sent: The number of bytes that you expect a worker to send per step. The
-        check counts the actual bytes with `dj.communication_costs`. The model in the
-        check has two float32 arrays of shapes (4,) and (2, 3). If all steps send the
-        same bytes, pass one number. If the messages follow a repeating pattern, pass a
-        list with the bytes of each step of the pattern. An example is `[0, 0, 70]` for
-        an all-reduce in every third step: each of 8 workers sends `2 * 7 / 8` times the
-        model's 40 bytes. If the topology changes from round to round, the list must
-        cover all steps until the topology repeats. If no pattern repeats, pass a list
-        of length `steps`. With None, the bytes are not checked.
+        check counts the actual bytes with `dj.communication_costs`. Compute your number
+        for the check's model: two float32 arrays of shapes (4,) and (2, 3). If all
+        steps send the same bytes, pass one number. If the messages follow a repeating
+        pattern, pass a list with the bytes of each step of the pattern. An example is
+        `[0, 0, 70]` for an all-reduce in every third step: each of 8 workers sends
+        `2 * 7 / 8` times the model's 40 bytes. If the topology changes from round to
+        round, the list must cover all steps until the topology repeats. If no pattern
+        repeats, pass a list of length `steps`. With None, the bytes are not checked.
       atol: Largest allowed difference between the parameters from `tx` and those from
         `rule`. To keep rounding errors small, let `rule` compute in float64.
       steps: Number of steps to compare, at least 2. The default is normally 26. If the
-        messages of `tx` repeat every `k` steps, and `k` is above 26, the default is
-        `2 * k + 2`. For example, a period of 50 gives 102 steps. If the messages follow
-        no repeating pattern, the check looks at the first 1,000 steps, and `k` is the
-        last step that brings a new type of message. For example, if compression begins
-        after 100 steps of warm-up, `k` is 101, and the default is 204 steps.
+        pattern of messages of `tx` repeats every `k` steps, and `k` is above 26, the
+        default is `2 * k + 2`. For example, an exchange every 50 steps gives a default
+        of 102. If no pattern repeats, `k` is instead the last step in which `tx` sends
+        a type of message that it has not sent before. For example, if compression
+        begins after 100 steps of warm-up, `k` is 101, and the default is 204 steps. To
+        find `k`, the check looks only at the first 1,000 steps.
 
     Raises:
       AssertionError: If the results of `tx` and `rule` differ or are not finite, or if

@@ -12,8 +12,9 @@ from decentral_jax.sites._leaves import describe
 
 
 class Plan(NamedTuple):
-    """The predicted traffic and duration of one round, as `plan` returns them.
+    """The result of `plan`: the predicted traffic and duration of one round.
 
+    In a round, the sites take some training steps, and then exchange their results.
     The fields `upload` and `download` give the bytes per site, averaged over the sites.
     They leave out the headers of the exchanged files, and the traffic for snapshots
     (saved copies of the common model).
@@ -64,10 +65,11 @@ def plan(
 ) -> Plan:
     """Predicts the seconds and the bytes of one round of training with `Site`.
 
-    The prediction assumes that an exchange takes only the time of its upload plus its
-    download. A real exchange can take longer, for example because of latency and the
-    time for compression. The page :doc:`Measurements </results>` compares predicted and
-    measured times.
+    In a round, each site takes `period` steps, and then exchanges its model's change
+    with the other sites. The prediction assumes that an exchange takes only the time to
+    upload and download the changes. A real exchange can take longer, for example
+    because of latency and the time for compression. The page
+    :doc:`Measurements </results>` compares predicted and measured times.
 
     Args:
       params: The model's parameters, as a pytree of arrays or `jax.ShapeDtypeStruct`.

@@ -34,23 +34,24 @@ WAIT = 1.0
 class Site:
     """Lets this job train one model with other jobs, through a bucket or a folder.
 
-    The joint training of all sites is called the *run*, and the model that they share
-    is the *common model*. The run proceeds in *rounds*. In each round, a site takes
-    some steps alone. The difference between its resulting model and the common model is
-    called its *change*. The site uploads this change, compressed to about two bits per
-    parameter. Every site uses the average of the changes to update the common model.
+    Each of these jobs is a *site*. The joint training of all sites is called the *run*,
+    and the model that they share is the *common model*. The run proceeds in *rounds*.
+    In each round, a site takes some steps alone. The difference between its resulting
+    model and the common model is called its *change*. The site uploads this change,
+    compressed to about two bits per parameter. Every site uses the average of the
+    changes to update the common model.
 
     By default, this exchange of changes runs in the background, while the site keeps
     training. Suppose that the site's steps during the exchange add `d` to its
     parameters. When the exchange ends, the site continues from the new common model
-    plus `d / 2`. The new common model includes the steps from just before the exchange,
-    and those steps tend to point roughly in the direction of `d`. The common model has
-    thus usually moved along `d` already, so adding all of `d` could overshoot.
+    plus `d / 2`. The site adds only half of `d`, because adding all of it could
+    overshoot. Successive steps tend to point in similar directions, so the steps before
+    the exchange have usually moved the common model along `d` already.
 
     Sites may start, leave, and crash at any time, even all at once, because the state
-    of the run is kept in the bucket or folder. When a run begins, the first site to
-    finish uploading its argument `params` sets the initial common model. All other
-    sites start from the common model, not from their own `params`.
+    of the run is kept in the bucket or folder. When a run begins, the `params` of one
+    site become the initial common model: those of the first site to finish uploading
+    them. All other sites start from the common model, not from their own `params`.
 
     One site can consist of several processes, if `params` is sharded or replicated
     across the devices of all these processes. Each process must then create a `Site`,
@@ -70,10 +71,10 @@ class Site:
         steps if faster sites end the round first; see `quorum`. All sites must pass the
         same value.
       num_steps: Total number of steps of the run. This argument does not stop your
-        loop; it controls momentum. With `outer="adaptive"`, the update of the common
-        model includes a momentum term. If you pass `num_steps`, the sites shrink the
-        momentum term toward zero as the run approaches its last step. All sites must
-        pass the same value.
+        loop. With the default `outer="adaptive"`, the update of the common model
+        includes a momentum term. If you pass `num_steps`, the sites shrink the momentum
+        term toward zero as the run approaches its last step. All sites must pass the
+        same value.
       outer: How the average of the changes updates the common model. "adaptive" moves
         the common model by the average change plus a momentum term, as `dj.send_less`
         does. It is meant for sites that train with optimizers such as Adam and Muon.
@@ -199,11 +200,11 @@ class Site:
     def params(self) -> PyTree:
         """A copy of the common model, sharded like this site's parameters.
 
-        Use this model as the starting point of your training loop. If you run another
-        loop after `finish`, read this property again to get that loop's starting point.
-        Inside the loop, continue from the parameters that `sync` returns, and use this
-        property only for evaluation. If an exchange is under way, reading this property
-        waits for the exchange to end.
+        Start your training loop from this model. Inside the loop, continue from the
+        parameters that `sync` returns, and use this property only for evaluation. If
+        you call `finish` and then want to train further, start again from this
+        property. If an exchange with the other sites is under way, reading this
+        property waits for the exchange to end.
         """
         self._wait()
 
@@ -239,26 +240,26 @@ class Site:
         weight: jax.typing.ArrayLike = 1.0,
         metrics: Mapping[str, jax.typing.ArrayLike] | None = None,
     ) -> PyTree:
-        """Counts one step, and starts an exchange if the round's steps are complete.
+        """Records a training step, and starts an exchange with the other sites if due.
 
-        Call this method after each training step, outside of `jax.jit`. If the `Site`
-        was created with `overlap=True`, the exchange runs in the background. If the
-        exchange is still running after `period` more steps, this method waits for it to
-        end.
+        Call this method after each training step, outside of `jax.jit`. Below,
+        `period`, `overlap`, `quorum`, and `grace` are the arguments of `Site`. A
+        *round* normally consists of `period` steps, followed by an exchange. With
+        `overlap=True`, the exchange runs in the background. If the exchange is still
+        running after `period` more steps, this method waits for it to end.
 
         In an exchange, the sites average their *changes*: the differences between their
         models and the common model. Once `quorum` sites have uploaded their changes,
-        the round waits at most `grace` seconds for the other sites. (`quorum` and
-        `grace` are arguments of `Site`.) A change that arrives later is left out of the
-        average. If the round waits for a site but ends without it, that site logs a
-        warning.
+        the round waits at most `grace` seconds for the other sites. A change that
+        arrives later is left out of the average. A site logs a warning if its change
+        was expected but did not arrive in time.
 
         The sites also leave out a change, with a warning, if they find that it is
         damaged, contains NaN or infinity, or is far larger than the other changes. The
         check for large changes applies only in rounds with at least three changes that
-        are finite and not zero. A site whose change was too large or not finite
-        continues from the common model, and discards the steps that it took during the
-        exchange.
+        are finite and not zero. If a site's change was too large or not finite, that
+        site continues from the common model. It also discards the steps that it took
+        while the exchange ran in the background.
 
         Args:
           params: This site's parameters after the step.
@@ -310,7 +311,7 @@ class Site:
     def finish(self, params: PyTree) -> PyTree:
         """Ends this site's training, and returns the final common model.
 
-        The site first uploads the change from its steps since the previous upload.
+        The site first uploads the result of the steps that it has not yet shared.
         If all sites finish at the same `Site.step`, they get the same model, bit for
         bit. This model is also saved in the store, so you can continue the run from it
         later.
@@ -337,11 +338,13 @@ class Site:
         """Leaves the run, so that the other sites do not wait for this site.
 
         The steps since this site's last upload are lost. If an exchange is under way,
-        this method waits up to `grace` seconds for it. From time to time, one site
-        saves a copy of the common model in the store. If this site is saving such a
-        copy, the method also waits until the copy is saved. A `with` block closes the
-        site at its end. If the block ends with an exception, the site closes without
-        waiting for the exchange or the copy.
+        this method waits for it, at most for the `grace` seconds set in `Site`. From
+        time to time, one site saves a copy of the common model in the store. If this
+        site is saving such a copy, the method also waits until the copy is saved.
+
+        If you use the site in a `with` block, the end of the block closes the site. If
+        the block ends with an exception, the site closes without waiting for the
+        exchange or the copy.
         """
         self._close(waits=True)
 

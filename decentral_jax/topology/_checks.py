@@ -19,7 +19,8 @@ def check_topology(
       doubly_stochastic: Whether to require that gossip preserves the mean of the
         workers' values, and never increases their variance; see `Topology.is_stable`.
         To pass, every row and every column of the mixing matrix must sum to one.
-        Despite the option's name, some matrices with negative weights pass.
+        Some matrices with negative weights pass, although the term "doubly stochastic"
+        normally excludes them.
       nonnegative: Whether to require that no weight is negative, and that every row and
         every column sums to one. This option is stricter than the option
         `doubly_stochastic`, which allows some negative weights.

@@ -36,9 +36,9 @@ class Topology:
     Attributes:
       matrix: The mixing matrix `W`, a read-only float64 array of shape `[n, n]`. Row
         `i` holds the weights that worker `i` applies to each worker's value. Either
-        every row or every column must sum to one, or both, with a tolerance of 1e-6.
-        If the sums are off by at most 1e-6, the constructor adjusts the weights so that
-        the sums are exactly one, apart from float64 rounding.
+        every row or every column must sum to one, or both. The sums may be off by up to
+        1e-6. The constructor then adjusts the weights so that the sums are exactly one,
+        apart from float64 rounding.
       name: Name of the topology in `repr` and in plots.
 
     Example:
@@ -195,10 +195,10 @@ class Topology:
     def lazy(self, kappa: float) -> "Topology":
         r"""Returns a topology in which each worker keeps more of its own value.
 
-        The new mixing matrix is :math:`\kappa W + (1 - \kappa) I`, where :math:`\kappa`
-        is `kappa`, in (0, 1]. The weights of a worker's neighbors are thus multiplied
-        by :math:`\kappa`. With `kappa` near 0, gossip brings the values together very
-        slowly.
+        The weights that a worker gives to its neighbors are multiplied by `kappa`, a
+        number :math:`\kappa` in (0, 1]. The mixing matrix :math:`W` becomes
+        :math:`\kappa W + (1 - \kappa) I`, where :math:`I` is the identity matrix. With
+        `kappa` near 0, gossip brings the values together very slowly.
         """
         check_interval("kappa", kappa, 0.0, 1.0, closed="right")
         matrix = kappa * self.matrix + (1 - kappa) * np.eye(self.num_workers)
@@ -309,7 +309,8 @@ class TopologySchedule:
     def max_degree(self) -> int:
         """Largest number of neighbors of any worker in any round.
 
-        For a worker that sends to 3 neighbors and receives from 1, the number is 3.
+        Sending and receiving are counted separately, and the larger count is used. For
+        a worker that sends to 3 neighbors and receives from 1, the number is 3.
         """
         return max(topology.max_degree for topology in self.topologies)
 
@@ -359,9 +360,9 @@ class TopologySchedule:
         r"""The factor by which a round shrinks the differences between workers' values.
 
         For example, 0.8 means that each round brings the workers' values about 20%
-        closer to their mean. This rate is an average over the rounds of a period. It is
-        the worst case over the values that the workers start with. A smaller factor
-        means that the workers agree sooner.
+        closer to their mean. A smaller factor means that the workers agree sooner. The
+        factor is an average over the rounds in one cycle of the schedule. It assumes
+        that the workers start with the values that are slowest to bring together.
 
         Suppose that this schedule cycles through :math:`P` mixing matrices
         :math:`W_1, \dots, W_P` that are doubly stochastic: no weight is negative, and
@@ -373,7 +374,7 @@ class TopologySchedule:
 
         .. math:: \|W_P \cdots W_1 - 11^T/n\|_2^{1/P}
 
-        The factor is 0 if one period computes the exact mean.
+        The factor is 0 if the :math:`P` rounds give every worker the exact mean.
 
         If one of the matrices is not doubly stochastic, gossip might not converge to
         the mean. For a schedule with such a matrix, the factor is
@@ -397,8 +398,8 @@ class TopologySchedule:
     def spectral_gap(self) -> float:
         """The spectral gap, which is one minus `second_eigenvalue`.
 
-        The gap is given per round, not per period, so you can compare it with the gap
-        of a static topology.
+        The gap describes an average round, not a whole cycle of the schedule, so you
+        can compare it with the gap of a static topology.
         """
         return 1.0 - self.second_eigenvalue
 

@@ -39,10 +39,11 @@ def from_graph(
       weight may be negative, and the weights that a worker gives to its neighbors must
       sum to at most one.
     - "push": The weight is :math:`1 / (1 + s_j)`, where :math:`s_j` is the number of
-      workers to which :math:`j` sends. Each worker thus splits its value evenly among
-      itself and its receivers. The columns of the matrix sum to one, but the rows need
-      not. Use the "push" weights with `dj.sgp`, a gossip algorithm for graphs whose
-      edges may go one way only.
+      workers to which :math:`j` sends. In effect, the sender :math:`j` splits its value
+      into :math:`1 + s_j` equal shares, keeps one, and sends one to each receiver. The
+      columns of the mixing matrix sum to one, but the rows need not. Use the "push"
+      weights with `dj.sgp`, a gossip algorithm for graphs whose edges may go one way
+      only.
 
     Except with "push", a worker's weight for its own value is one minus the sum of its
     weights for its neighbors. Each row of the matrix thus sums to one.

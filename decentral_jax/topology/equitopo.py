@@ -104,9 +104,9 @@ def one_peer_equi(
       seed: Seed for the offsets and pairs.
 
     References:
-      Song et al., NeurIPS 2022 (see `equi_static`). This function draws each round's
-      offset :math:`u` from all integers from 1 to :math:`n - 1`. The paper also allows
-      drawing it from a fixed subset of these integers.
+      Song et al., NeurIPS 2022 (see `equi_static`). The paper also allows drawing the
+      offsets from a fixed subset of the integers 1 to :math:`n - 1`, but this function
+      always draws from all of them.
 
     Example:
       >>> import decentral_jax as dj

@@ -20,7 +20,7 @@ def ring(n: int) -> Topology:
     If `n` is at least 3, a worker takes the mean of three values: its own and those of
     its two neighbors. `ring(n).lazy(0.75)` instead gives the weight 1/2 to the worker's
     own value, and 1/4 to the value of each neighbor. The paper that introduced the
-    algorithm `dj.detag` uses these weights in its experiments.
+    algorithm `dj.detag` uses the weights 1/2 and 1/4 in its experiments.
 
     Example:
       >>> import decentral_jax as dj
@@ -93,7 +93,9 @@ def hypercube(dimension: int) -> Topology:
 
 
 def complete(n: int) -> Topology:
-    """Returns the complete graph with weights 1/n: one round is an exact average.
+    """Returns the complete graph, in which every worker is joined to every other.
+
+    All weights are 1/n, so one round of gossip gives every worker the exact mean.
 
     Example:
       >>> import decentral_jax as dj

@@ -88,7 +88,7 @@ def random_matching(n: int, rounds: int = 16, *, seed: int = 0) -> TopologySched
 
 
 def base_graph(n: int, k: int) -> TopologySchedule:
-    """Returns a schedule of graphs after which all `n` workers hold the exact mean.
+    """Returns a schedule of graphs that together give all `n` workers the exact mean.
 
     The gossip rounds use the graphs in turn. Each worker has at most `k` neighbors per
     round. After one pass through the graphs, every worker has the exact mean of all

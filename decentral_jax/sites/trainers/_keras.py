@@ -9,20 +9,20 @@ from decentral_jax.sites.trainers._guest import Guest, check_options
 def keras(store: Any, **options: Any) -> Any:
     """Returns a callback that makes `model.fit` of Keras train as a site.
 
-    Put this callback first in the list `callbacks`. At the end of a batch or an epoch,
-    the other callbacks then see the common model of all sites, not this site's own
-    parameters. The sites exchange only the trainable variables, so each site keeps its
-    own batch norm statistics. ::
+    At the end of a batch or an epoch, this callback loads the common model of all sites
+    into `model`. Put it first in the list `callbacks`, so that the other callbacks see
+    the common model, not this site's own parameters. The sites exchange only the
+    trainable variables, so each site keeps its own batch norm statistics. ::
 
         site = dj.sites.trainers.keras("s3://b/run", period=100)
         model.fit(data, epochs=10, callbacks=[site, *others])
 
     Args:
       store: The bucket or folder of the run, as in `dj.sites.Site`.
-      **options: Further arguments of `dj.sites.Site`. `period` and `num_steps` count
-        the optimizer's updates. With gradient accumulation, all batches of one update
-        therefore count as a single step. If Keras does not know the number of batches
-        in an epoch, you must pass `num_steps`.
+      **options: Further arguments of `dj.sites.Site`. For `period` and `num_steps`, a
+        step is one update of the optimizer, even if that update accumulates the
+        gradients of several batches. If Keras does not know the number of batches in an
+        epoch, you must pass `num_steps`.
 
     Raises:
       ValueError: If the backend of Keras is not JAX. `model.fit` also raises this error
