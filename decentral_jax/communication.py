@@ -47,8 +47,8 @@ class Collective:
 
     Attributes:
       kind: "ppermute", "all-reduce", "all-gather", "all-to-all", or "reduce-scatter".
-      axis: Name of the axis. For a collective over several axes, their names are joined
-        by commas.
+      axis: Name of the JAX axis, such as "workers". For a collective over several axes,
+        their names are joined by commas.
       count: How often such a collective runs in one call of the measured function. For
         example, a `jax.lax.psum` of three arrays counts three times. If this library
         packs several small arrays into one message, that message counts once.
@@ -67,8 +67,10 @@ class Collective:
     def plus(self, other: "Collective") -> "Collective":
         """Returns a `Collective` with the combined traffic of this one and `other`.
 
-        Its `count` and `bytes_sent` are sums, and its `pairs` are the union of both
-        sets. `other` must have the same `kind` and `axis` as this object.
+        The result's `count` is `self.count + other.count`, and `bytes_sent` is added up
+        in the same way. The result's attribute `pairs` holds every `(sender, receiver)`
+        pair of workers that is in `self.pairs` or `other.pairs`. `other` must have the
+        same `kind` and `axis` as `self`.
         """
         count, sent = self.count + other.count, self.bytes_sent + other.bytes_sent
         pairs = self.pairs | other.pairs
@@ -103,15 +105,15 @@ class CommunicationCost:
 
     @property
     def bytes_sent(self) -> float:
-        """Bytes that a worker sends in one call of the measured function."""
+        """Bytes that a worker sends in one call of the function that you measured."""
         return float(sum(entry.bytes_sent for entry in self.collectives))
 
     @property
     def bytes_by_axis(self) -> dict[str, float]:
-        """Maps each axis name to the bytes that a worker sends along that axis.
+        """Maps each axis name, such as "workers", to the bytes sent along that axis.
 
-        The bytes are those of one call of the measured function, such as the `fn` that
-        you passed to `dj.communication_cost`. An example of an axis name is "workers".
+        These are the bytes that one worker sends in one call of the function that you
+        measured, for example with `dj.communication_cost`.
         """
         found: dict[str, float] = {}
         for entry in self.collectives:
@@ -120,9 +122,10 @@ class CommunicationCost:
 
     @property
     def count(self) -> int:
-        """Number of collectives that a worker runs in a call of the measured function.
+        """Number of collective operations, such as all-reduces, that a worker runs.
 
-        It is the sum of `Collective.count` over the entries of `collectives`.
+        The number covers one call of the function that you measured. It equals
+        `sum(c.count for c in self.collectives)`.
         """
         return sum(entry.count for entry in self.collectives)
 
@@ -171,13 +174,13 @@ def communication_cost(
     for sharded arrays. If `fn` contains a `jax.vmap` of your own, collectives over that
     `vmap`'s axis are not counted either, because they stay within one device.
 
-    On CPU, an all-reduce of bfloat16 arrays sends float32, so its real traffic is twice
-    the count. On CPU, the other collectives of `jax.lax` also send bfloat16 arrays as
-    float32. To compute a mean without this doubling, give each worker its own device,
-    and call `dj.average(x, wire_dtype="bfloat16")`. That call really sends 16 bits per
-    value, because it sends the bits as integers. If several workers share a device,
-    however, `dj.average` adds up their arrays on that device, and sends the sum in
-    float32 despite `wire_dtype`.
+    On CPU, an all-reduce and the other collectives of `jax.lax` send bfloat16 arrays as
+    float32, so they send twice the bytes that `communication_cost` reports. To compute
+    a mean without this doubling, give each worker its own device, and call
+    `dj.average(x, wire_dtype="bfloat16")`. That call really sends 16 bits per value,
+    because it sends the bfloat16 bit patterns as integers. If several workers share a
+    device, however, `dj.average` adds up their arrays on that device, and sends the sum
+    in float32 despite `wire_dtype`.
 
     Args:
       fn: The function to measure. It can be a function that `dj.Workers.spmd` returned,

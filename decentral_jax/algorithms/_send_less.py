@@ -75,8 +75,8 @@ def send_less(
        change is orthogonal to the vector. The outer momentum enlarges only the
        orthogonal part, by a factor that can grow to about :math:`1 / \rho` over many
        exchanges. The updates from weight decay are almost parallel to the parameters,
-       so these updates are hardly enlarged. In each exchange, the momentum decays by
-       the factor :math:`\max(0.9, 1 - H / 120)`.
+       so these updates are hardly enlarged. The outer momentum is a moving average,
+       with a decay rate of :math:`\max(0.9, 1 - H / 120)` per exchange.
 
     Your learning rate was tuned for the combined batch of all workers. On the smaller
     batch of one worker, SGD could become unstable at that rate. Multiplying the
@@ -87,12 +87,12 @@ def send_less(
     Muon, a local step thus tends to make less progress than a step on the combined
     batch. The outer momentum serves to make up for this slowdown.
 
-    With different data, the models drift apart, each toward the optimum of its worker's
-    data. With `different_data=True`, each gradient first passes through
-    `dj.drift_correction`, which counters this drift. The correction sends its own
-    messages, with the same compressor as the changes. These messages double the bytes
-    of an exchange. To compensate, the workers exchange about half as often:
-    `dj.send_less` doubles `ratio` when it computes the period :math:`H`.
+    If the workers hold different kinds of data, each worker's model drifts toward the
+    optimum of its own data. With `different_data=True`, each gradient first passes
+    through `dj.drift_correction`, which counters this drift. The correction sends its
+    own messages, which are compressed in the same way as the changes. These messages
+    double the bytes of an exchange. To compensate, the workers exchange about half as
+    often: `dj.send_less` doubles `ratio` when it computes the period :math:`H`.
 
     With long periods, applying the drift correction at full strength can make training
     unstable. `dj.send_less` therefore sets the argument `strength` of
@@ -114,15 +114,16 @@ def send_less(
       `optax.chain(optax.add_decayed_weights(5e-4), dj.send_less(...))`. If you add the
       decay inside `optimizer`, the gradient is multiplied by :math:`\rho`, but the
       decay is not. With :math:`n` workers, the decay is then up to :math:`n` times too
-      strong. You can pass `optax.adamw` as it is.
+      strong. `optax.adamw` is not affected: it does not add its decay to the gradient.
     - If `optimizer` clips gradients, it clips them after they have been multiplied by
       :math:`\rho`. To clip the unscaled gradient instead, put the clipping before this
       algorithm in an `optax.chain`.
     - You cannot freeze single entries of an array by setting their gradients to zero.
       The compression and the outer step can still move these entries.
     - Some optimizers, such as Prodigy, assume that only their own updates move the
-      parameters. The page :doc:`Algorithms </algorithms>` lists such optimizers. `init`
-      raises a ValueError if you pass a listed optimizer.
+      parameters, but the outer step moves them, too. The page
+      :doc:`Algorithms </algorithms>` lists such optimizers. `init` raises a ValueError
+      if you pass one from that list.
     - All workers must take part in every exchange, so `update` does not accept the
       argument `active`, which marks missing workers.
     - With `different_data=True`, `update` does not accept the argument `worker_weight`,

@@ -115,8 +115,8 @@ class Checkpoints:
       `save` warns about unfinished checkpoints whose step is later than the step being
       saved. The cleanup never deletes a checkpoint, of any run, whose step is later
       than the step just saved.
-    - A crash can leave a checkpoint half deleted. The cleanup removes the remains the
-      next time that it deletes a checkpoint.
+    - A crash can leave a checkpoint half deleted. The leftover files are removed the
+      next time that the cleanup deletes any checkpoint.
 
     Everything else in the folder stays, including the complete checkpoints of other
     runs.
@@ -198,19 +198,19 @@ class Checkpoints:
     def save(self, step: int, *state: PyTree, data: PyTree = None) -> None:
         """Copies the state, and writes the checkpoint in the background.
 
-        You may donate the arrays as soon as this call returns. If the previous
-        checkpoint is still being written, the call first waits for it. If a run saves
-        the same step again, the old checkpoint of that step is deleted once the new one
-        is complete.
+        As soon as `save` returns, you may donate the arrays of `state` to a jitted
+        function. If the previous checkpoint is still being written, `save` first waits
+        for it. If a training run saves the same step again, the old checkpoint of that
+        step is deleted once the new one is complete.
 
         Args:
           step: Number of completed steps.
-          *state: One or more trees with leading worker axes. Typically, you pass the
-            parameters and the optimizer state. You can instead pass one train state
-            with the fields `params`, `opt_state`, and `tx`. With Flax nnx, pass the
-            model and its optimizer, or the result of `nnx.split((model, optimizer))`.
-            Batch statistics, step counters, and PRNG keys can be part of these trees,
-            or follow as further trees.
+          *state: One or more pytrees whose arrays have leading worker axes, as after
+            `Workers.replicate`. Typically, you pass the parameters and the optimizer
+            state. You can instead pass one train state with the fields `params`,
+            `opt_state`, and `tx`. With Flax nnx, pass the model and its optimizer, or
+            the result of `nnx.split((model, optimizer))`. Batch statistics, step
+            counters, and PRNG keys can be part of these trees, or further arguments.
           data: Other values to save, such as the epoch or the position of a
             `dj.data.Loader`. `data` may hold anything that JSON can represent, and also
             bytes, NumPy arrays, and NumPy scalars. It must be equal in all processes.
@@ -281,8 +281,8 @@ class Checkpoints:
           the old workers' PRNG keys differed, each new worker gets a new key.
         - As an exception, some states are initialized again even if they were equal on
           all old workers. This applies to `optax.contrib.schedule_free`, and to most of
-          this library's own states, such as the residuals of error feedback. However,
-          the step counters that this library keeps for learning-rate schedules are not
+          this library's own transformations, such as `dj.error_feedback`. However, the
+          step counters that this library keeps for learning-rate schedules are not
           reset. A warning names the states that are initialized again.
         - The checkpoint may also hold arrays that are neither parameters nor optimizer
           state, such as batch statistics. Such an array is kept if it was equal on all
@@ -309,18 +309,19 @@ class Checkpoints:
             `(params, opt_state)` or `(model, optimizer)`. With several optimizers,
             return a list of such pairs. The trees that the function receives hold
             placeholders instead of arrays, so it must not compute with them. With one
-            optimizer, you can usually omit `parts`. The calls
-            `restore(params, opt_state, ...)` and `restore(model, optimizer, ...)` do
-            not need it. Neither does a single train state with the fields `params` and
-            `opt_state`. In these cases, `params` may also be a dictionary of Flax
-            variables such as `{"params": ..., "batch_stats": ...}`. You can also omit
-            `parts` for a dictionary or object that holds both an nnx optimizer and an
-            nnx model. The model's key or attribute should be named `model`.
+            optimizer, you can usually omit `parts`. You do not need it in
+            `restore(params, opt_state, ...)` or `restore(model, optimizer, ...)`, or if
+            you pass a single train state with the fields `params` and `opt_state`. In
+            these cases, `params` may be the parameters themselves, or a dictionary of
+            Flax variables such as `{"params": ..., "batch_stats": ...}`. You can also
+            omit `parts` for a dictionary or object that holds both an nnx optimizer and
+            an nnx model. The model's key or attribute should be named `model`.
           integers: A function `(path, old)` that converts an integer array for the new
-            workers. `restore` calls it if the array differed between the old workers,
-            as a count of tokens may. `path` is a string that locates the array in the
-            state, and `old` is a NumPy array `[old workers, ...]`. Return an array
-            `[new workers, ...]`, or one worker's array, which all new workers then get.
+            workers. `restore` calls it for an array that differed between the old
+            workers, such as a count of tokens. `path` is a string that locates the
+            array in the state, and `old` is the saved NumPy array, of shape
+            `[old workers, ...]`. Return an array of shape `[new workers, ...]`, or one
+            worker's array, which all new workers then get.
 
         Returns:
           A `Restored` object, whose state is on the workers' devices, or None if there

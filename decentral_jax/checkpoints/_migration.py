@@ -35,8 +35,8 @@ def migrate(saved: PyTree, like: PyTree) -> PyTree:
 
     Raises:
       ValueError: If a saved array has no place in `like`, or has a different shape
-        there. Also if an array of `like` is missing from `saved`. Only the fields that
-        newer releases of this library have added may be missing.
+        there. The error is also raised if an array of `like` is missing from `saved`,
+        unless a newer release of this library has added that array.
 
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp

@@ -15,10 +15,10 @@ from decentral_jax.compression._base import Exchange, Leaves, check_ratio, share
 class ArcTopK:
     """The compressor that the function `arc_top_k` constructs.
 
-    The workers must communicate to choose which rows to send, so each mean takes two
-    exchanges among all workers. A `Codec` compresses without communicating, so this
-    compressor is not a codec. Algorithms that require a codec, such as `dj.choco_sgd`,
-    do not accept it.
+    It sends only some rows of each matrix. All workers communicate twice: first to
+    choose the rows, and then to average them. Some algorithms, such as `dj.choco_sgd`,
+    require a `Codec`: a compressor that can compress an array without communicating.
+    These algorithms do not accept `ArcTopK`.
     """
 
     ratio: float
@@ -31,7 +31,7 @@ class ArcTopK:
     def average(
         self, key: jax.Array, leaves: Leaves, memory: PyTree, exchange: Exchange
     ) -> tuple[Leaves, Leaves, PyTree]:
-        """Selects each matrix's rows of large norm, and averages them over the workers.
+        """Averages the largest rows of each matrix in `leaves` over the workers.
 
         See `Compressor.average` for the arguments and the results.
         """
@@ -58,10 +58,9 @@ class ArcTopK:
     def applies_to(self, x: jax.Array) -> bool:
         """Returns whether compressing the leaf `x` saves bytes.
 
-        In place of a compressed leaf, a worker sends some of the leaf's rows, and a
-        small random projection of the leaf, called a sketch. The method returns True if
-        `x` has at least two axes, and those rows and the sketch together have fewer
-        entries than `x`.
+        When `x` is compressed, a worker sends only some rows of `x`, and a small random
+        projection of `x`, called a sketch. The method returns True if `x` has at least
+        two axes, and those rows and the sketch together have fewer entries than `x`.
         """
         if x.ndim < 2 or not x.size:
             return False
@@ -84,10 +83,10 @@ class ArcTopK:
     def largest(self, sketch: jax.Array) -> jax.Array:
         """Returns the indices of the rows of `sketch` that have the largest norms.
 
-        There are `ceil(len(sketch) / ratio)` indices, in increasing order. To get the
-        argument `sketch`, each worker multiplies a leaf by the same random matrix, and
-        the workers average the products. The indices say which rows of that leaf to
-        send.
+        There are `ceil(len(sketch) / self.ratio)` indices, in increasing order. The
+        compressor uses this method to choose which rows of a matrix `M` to send. Each
+        worker multiplies its own `M` by a shared random matrix, and `sketch` is the
+        mean of these products.
         """
         norms = jnp.square(wide(sketch)).sum(1)
         return jnp.sort(lax.top_k(norms, share(len(norms), self.ratio))[1])
@@ -115,8 +114,9 @@ def arc_top_k(ratio: float, *, rank: int = 4) -> ArcTopK:
     The workers then average only these rows of their matrices :math:`M_i`. Both the
     sketches and the rows are averaged by all-reduce. Compared with an all-reduce of the
     whole matrices, the compressor therefore saves the same fraction of the bytes for
-    any number of workers. With `top_k`, by contrast, each worker sends its payload to
-    every other worker, so the saving shrinks as workers are added.
+    any number of workers. With the compressor `top_k`, by contrast, each worker sends
+    its largest entries to every other worker, so the saving shrinks as workers are
+    added.
 
     A leaf `x` with more than two axes is treated as the matrix
     `x.reshape(-1, x.shape[-1])`. Vectors are sent uncompressed, and so are matrices for

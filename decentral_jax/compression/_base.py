@@ -50,12 +50,12 @@ class Exchange(Protocol):
         ...
 
     def rounded_mean(self, tree: Tree) -> tuple[Tree, Tree]:
-        r"""Returns the workers' mean, and a correction that records how it was rounded.
+        r"""Returns the workers' mean of `tree`, and a share of its rounding error.
 
         If an array of `tree` has a dtype narrower than float32, such as bfloat16, its
         mean is rounded to that dtype. The rounding error is divided among the :math:`n`
-        workers. Worker :math:`i` passes an array :math:`x_i`, and receives its share of
-        the error as the correction :math:`d_i`. The rounded mean equals
+        workers. Worker :math:`i` passes an array :math:`x_i`, and receives its share
+        :math:`d_i` as the second result. The rounded mean equals
         :math:`\frac1n \sum_i (x_i + d_i)`. The rounding thus has the same effect as if
         each worker had sent :math:`x_i + d_i`. For float32 arrays, :math:`d_i` is 0.
         """
@@ -79,7 +79,7 @@ class Compressor(Protocol):
     """An object that averages arrays over workers by exchanging compressed messages."""
 
     def init(self, leaves: list[jax.Array]) -> PyTree:
-        """Returns the initial memory, which the compressor keeps between steps.
+        """Returns the initial *memory*: the state that a compressor keeps across steps.
 
         The memory is a pytree of arrays, and must stay equal on all workers. Return
         `()` if you need no memory. The method `average` later receives arrays of the
@@ -100,19 +100,19 @@ class Compressor(Protocol):
         Returns:
           A triple `(own, mean, memory)`. The list `own` holds this worker's arrays
           after compression and decompression. Error feedback stores the difference
-          `leaves - own` as the residual. The list `mean` must be bitwise equal on all
-          workers. It should equal the average of `own` over all workers, because error
-          feedback cannot correct a deviation from that average. `memory` is the
-          compressor's updated state, which the next call receives. The arrays in `own`
-          and `mean` must have the same shapes as those in `leaves`. The dtypes of
-          `mean` must also match those of `leaves`, but the dtypes of `own` may be
-          wider. To average half-precision arrays, you can call
-          `exchange.rounded_mean(tree)`. That method rounds the mean to half precision,
-          and divides the rounding error among the workers. It returns the rounded mean,
-          and this worker's share of the error. The mean of all workers' shares equals
-          the rounded mean minus the exact mean. Add this worker's share to `own` in
-          float32 before you return `own`. The residual `leaves - own` then includes the
-          rounding error, so a later exchange makes up for this error.
+          `leaves - own`, called the residual, and sends it later. The list `mean` must
+          be bitwise equal on all workers. It should equal the average of `own` over all
+          workers, because error feedback resends only `leaves - own`, and would miss
+          any other error. `memory` is the compressor's updated state, which the next
+          call receives. The arrays in `own` and `mean` must have the same shapes as
+          those in `leaves`. The dtypes of `mean` must also match those of `leaves`, but
+          the dtypes of `own` may be wider. To average half-precision arrays, you can
+          call `exchange.rounded_mean(tree)`. That method rounds the mean to half
+          precision, and divides the rounding error among the workers. It returns the
+          rounded mean, and this worker's share of the error. The mean of all workers'
+          shares equals the rounded mean minus the exact mean. Add this worker's share
+          to `own` in float32 before you return `own`. The residual `leaves - own` then
+          includes the rounding error, so a later exchange makes up for this error.
         """
         raise NotImplementedError
 
@@ -120,12 +120,13 @@ class Compressor(Protocol):
 class Codec:
     """A compressor that needs no communication to compress a worker's arrays.
 
-    A codec is *linear* if, for a given PRNG key, `compress` and `decompress` are both
-    linear functions, up to floating-point rounding. For a linear codec, all workers use
-    the same key, and an all-reduce can average their payloads, the compressed arrays.
-    For a codec that is not linear, each worker uses its own key. The method `average`
-    then gathers the payloads of all workers, decompresses them, and averages the
-    results. Your subclass inherits this method.
+    The method `compress` turns an array into a *payload*, and `decompress` turns it
+    back. A codec is *linear* if, for a given PRNG key, both methods are linear
+    functions, up to floating-point rounding. For a linear codec, all workers use the
+    same key, and an all-reduce can average their payloads. For a codec that is not
+    linear, each worker uses its own key. The method `average` then gathers the payloads
+    of all workers, decompresses them, and averages the results. Your subclass inherits
+    `average`.
 
     Attributes:
       linear: Whether the codec is linear. The library trusts this attribute, and does
@@ -145,13 +146,13 @@ class Codec:
     def decompress(
         self, key: jax.Array | None, payload: PyTree, like: Like
     ) -> jax.Array:
-        """Rebuilds an array from a payload, with the shape and dtype of `like`.
+        """Rebuilds an array from `payload`, the result of `compress`.
 
-        The values of `like` do not matter.
+        The array has the shape and dtype of `like`. The values of `like` do not matter.
 
-        If the codec is linear, this method must also accept a weighted sum of payloads,
-        such as the mean of all workers' payloads. For a linear codec, `key` is the key
-        that `compress` used.
+        A codec is linear if `compress` and `decompress` are linear functions. For a
+        linear codec, this method must also accept a weighted sum of payloads, such as
+        the mean of all workers' payloads, and `key` is the key that `compress` used.
 
         If the codec is not linear, `key` is None. With such a codec, each worker
         compresses with its own key, which is not sent with the payload. If `decompress`
@@ -245,8 +246,8 @@ class Codec:
     ) -> tuple[list, Callable[[list], list[jax.Array]]]:
         """Compresses this worker's leaves.
 
-        Pass the same `key` on all workers. If the codec is not linear, this method
-        uses `key` to derive a different key for each worker.
+        Pass the same `key` on all workers. If the codec's attribute `linear` is False,
+        this method uses `key` to derive a different key for each worker.
 
         Returns:
           A pair `(payloads, decode)`. `payloads` is the list of compressed arrays that
@@ -259,8 +260,8 @@ class Codec:
     def keys(self, key: jax.Array, count: int, exchange: Exchange) -> jax.Array:
         """Returns `count` PRNG keys, one for each array to compress.
 
-        Pass the same `key` on all workers. If the codec is linear, all workers then get
-        the same keys. Otherwise, each worker gets different keys.
+        Pass the same `key` on all workers. If the codec's attribute `linear` is True,
+        all workers get the same keys. If it is False, each worker gets different keys.
         """
         if not self.linear:
             key = jax.random.fold_in(key, exchange.index)
@@ -427,21 +428,23 @@ class Selection(Codec):
     linear = True
 
     def replace(self, key: jax.Array, x: jax.Array, payload: jax.Array) -> jax.Array:
-        """Returns `x` with the entries that `key` selects overwritten by `payload`.
+        """Returns a copy of `x` in which `payload` replaces the selected entries.
 
-        `payload` holds one value per selected entry, like the result of `compress`.
+        The PRNG key `key` determines which entries are selected. `payload` holds one
+        value per selected entry, like the result of `compress`.
         """
         raise NotImplementedError
 
     def mask(self, key: jax.Array, x: jax.Array) -> jax.Array:
-        """Returns a boolean array shaped like `x`, True at the selected entries."""
+        """Returns a boolean array like `x`, True at the entries that `key` selects."""
         ones = jnp.ones_like(self.compress(key, x), bool)
         return self.replace(key, jnp.zeros(x.shape, bool), ones)
 
     def decompress(self, key: jax.Array, payload: PyTree, like: Like) -> jax.Array:
-        """Returns an array with `payload` at the selected entries, and 0 elsewhere.
+        """Puts the values of `payload` into an array of zeros, and returns that array.
 
-        The array has the shape of `like`, and the dtype of `payload`.
+        The PRNG key determines their positions. The array has the shape of `like`, and
+        the dtype of `payload`.
         """
         # Payloads may have a wider dtype than the leaf, such as errors of a mean.
         return self.replace(key, jnp.zeros(like.shape, payload.dtype), payload)

@@ -26,9 +26,10 @@ MIN_PART_BYTES = 4 * 4096
 class Bidirectional:
     """The compressor that the function `bidirectional` constructs.
 
-    This compressor also compresses the workers' mean, so it needs two exchanges among
-    all workers. A `Codec` compresses without communicating, so this compressor is not a
-    codec. Algorithms that require a codec, such as `dj.choco_sgd`, do not accept it.
+    All workers communicate twice: first to send their compressed updates, and then to
+    send the compressed mean of these updates. Some algorithms, such as `dj.choco_sgd`,
+    require a `Codec`: a compressor that can compress an array without communicating.
+    These algorithms do not accept `Bidirectional`.
     """
 
     codec: Codec
@@ -144,14 +145,17 @@ def _nonzero_flags(
 
 
 def bidirectional(codec: Codec, back: Codec | None = None) -> Bidirectional:
-    r"""Constructs a compressor that compresses the updates and also their mean.
+    r"""Constructs a compressor that compresses the workers' updates and their mean.
+
+    It uses two codecs, :math:`C` and :math:`C'`. A codec is a compressor that can
+    compress an array without communicating.
 
     Each worker divides its update into :math:`n` parts, one for each of the :math:`n`
     workers. Let :math:`x_{ik}` be part :math:`k` of the update of worker :math:`i`.
-    Worker :math:`i` compresses this part with the codec :math:`C`, and sends it to
-    worker :math:`k`. Worker :math:`k` averages the parts that it receives together with
-    its own part :math:`x_{kk}`. It compresses this mean :math:`\bar x_k` with a second
-    codec :math:`C'`, and sends the result to all other workers:
+    Worker :math:`i` compresses this part with :math:`C`, and sends it to worker
+    :math:`k`. Worker :math:`k` averages the parts that it receives together with its
+    own part :math:`x_{kk}`. It compresses this mean :math:`\bar x_k` with :math:`C'`,
+    and sends the result to all other workers:
 
     .. math:: \bar x_k = \frac1n \Bigl(x_{kk} + \sum_{i \ne k} C(x_{ik})\Bigr), \qquad
               \text{result: } C'(\bar x_k).
@@ -167,17 +171,18 @@ def bidirectional(codec: Codec, back: Codec | None = None) -> Bidirectional:
     errors of both codecs, :math:`C` and :math:`C'`.
 
     Leaves smaller than :math:`n` times 16 KiB are concatenated before they are divided
-    into parts. One part can therefore hold entries of several leaves. The codec `sign`,
-    for example, sends a single magnitude per part, and decodes every entry as plus or
-    minus that magnitude. A leaf of zeros, such as the update of a frozen parameter,
-    could thus arrive with nonzero values. To prevent this, each worker sends one extra
-    bit per small leaf. The bit says whether the leaf is all zeros. A leaf that is zero
-    on all workers thus stays zero.
+    into parts. One part can therefore hold entries of several leaves, and these leaves
+    can affect each other. For example, the codec `sign` decodes every entry of a part
+    as plus or minus the same magnitude. A leaf of zeros, such as the update of a frozen
+    parameter, could thus arrive with nonzero values. To prevent this, each worker sends
+    one extra bit per small leaf. The bit says whether the leaf is all zeros. A leaf
+    that is zero on all workers thus stays zero.
 
     Args:
       codec: :math:`C`, the codec for the updates, such as `chunked_top_k` or `sign`. Do
-        not pass a linear codec (see `Codec`), such as `random_block`. Such a codec does
-        not need `bidirectional`, because an all-reduce can average its payloads.
+        not pass a codec that compresses with a linear function, such as `random_block`.
+        Such a linear codec does not need `bidirectional`, because an all-reduce can
+        average the compressed arrays directly.
       back: :math:`C'`, the codec for the means. Defaults to `codec`.
 
     Raises:

@@ -22,11 +22,13 @@ class BlockQuantize(Codec):
     def compress(
         self, key: jax.Array | None, x: jax.Array
     ) -> tuple[jax.Array, jax.Array]:
-        """Returns `bits` bits per entry, packed in bytes, and an array of magnitudes.
+        """Compresses `x` block by block into a pair of arrays, `(codes, magnitudes)`.
 
-        With `bits=1`, the array holds the mean magnitude of each block of entries. With
-        `bits=2`, it holds two means per block, for the small and the large entries. Its
-        shape is `[bits, number of blocks, 1]`.
+        `codes` holds one or two bits for each entry of `x`, packed into bytes. With
+        `bits=1`, `magnitudes` holds the mean absolute value of each block of `x`. With
+        `bits=2`, `magnitudes` holds two such means per block: one for the block's small
+        entries, and one for its large entries. The shape of `magnitudes` is
+        `[bits, number of blocks, 1]`.
         """
         blocks = self._in_blocks(wide(x))
         sizes = jnp.abs(blocks)
@@ -58,7 +60,7 @@ class BlockQuantize(Codec):
     def decompress(
         self, key: jax.Array | None, payload: PyTree, like: Like
     ) -> jax.Array:
-        """Rebuilds the array from the packed bits and mean magnitudes in `payload`."""
+        """Rebuilds an approximate array from `payload`, the result of `compress`."""
         planes, magnitudes = payload
         size = math.prod(like.shape)
         codes = self._in_blocks(unpack(planes, (size,)))
@@ -91,17 +93,17 @@ def block_quantize(bits: int, *, block: int = 512) -> BlockQuantize:
     .. math:: C(x)_k = \mathrm{sgn}(x_k) \, \frac1{|S|} \sum_{l \in S} |x_l|
               \quad \text{for } k \in S, \qquad \mathrm{sgn}(0) = 1.
 
-    The compression error of a nonzero block has a smaller norm than the block itself.
-    This property keeps the residual of error feedback from growing without bound. For a
-    long block of normally distributed entries, the squared error is about 12% of the
-    block's squared norm with two bits, and about 36% with one bit. An outlier affects
-    only its own block, and a block of zeros stays zero. By contrast, with `sign` and
-    `quantize`, an outlier affects the whole leaf.
-
     The compression is biased: its errors do not average out over many steps. Use this
-    codec with `dj.error_feedback`, which sends the errors later. With two bits, the
-    payload for a block of 512 float32 entries is 15.06 times smaller than the block.
-    With one bit, it is 30.12 times smaller.
+    codec with `dj.error_feedback`, which stores the errors and sends them later. The
+    compression error of a nonzero block has a smaller norm than the block itself. This
+    property keeps the stored errors from growing without bound. For a long block of
+    normally distributed entries, the squared error is about 12% of the block's squared
+    norm with two bits, and about 36% with one bit.
+
+    A block of zeros stays zero, and an outlier affects only its own block. By contrast,
+    with the codecs `sign` and `quantize`, an outlier affects the whole leaf. With two
+    bits, compression makes a block of 512 float32 entries 15.06 times smaller. With one
+    bit, the factor is 30.12.
 
     Args:
       bits: Number of bits per entry, 1 or 2.
