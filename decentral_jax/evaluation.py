@@ -39,9 +39,10 @@ def eval_params(
 
     The algorithm may be wrapped in `optax.chain`, `optax.masked`, or `optax.partition`.
     If a mask excludes a leaf from the algorithm, that leaf is averaged directly from
-    `params`. If you mask an algorithm of your own, its state must contain a tree with
-    the structure of the parameters, such as a momentum. In that tree, each excluded
-    leaf is an `optax.MaskedNode`, which tells `eval_params` that the leaf is excluded.
+    `params`. To recognize the excluded leaves, `eval_params` looks for the placeholder
+    `optax.MaskedNode` in the algorithm's state. If you mask an algorithm of your own,
+    its state must therefore contain a tree with the structure of the parameters, such
+    as a momentum.
 
     `eval_params` also averages leaves that the workers never exchange during training,
     such as a layer that each worker trains alone. It returns integer leaves unchanged.
@@ -50,15 +51,15 @@ def eval_params(
     the workers compare checksums, in an all-reduce of 8 bytes per leaf. A leaf that is
     found to be equal is returned unchanged, because averaging it could introduce a
     rounding error. If such a leaf has 1 MiB or more, the workers do not send it at all.
-    `dj.communication_cost` still counts the bytes of that leaf, because it cannot see
-    the leaf's values. If you use `axis_name` to get a separate mean for each group of
-    workers, the workers may send even a large leaf that is equal on all of them.
+    However, they may still send it if you average only within groups of workers (see
+    `axis_name`). `dj.communication_cost` always reports such a leaf as sent, because
+    that function cannot see the leaf's values.
 
     If each worker has several devices, a checksum needs extra communication among these
-    devices. In that case, `eval_params` computes checksums only for the leaves that are
-    likely to be frozen. These are the leaves that you have excluded from the algorithm,
-    for example by wrapping `dj.local_sgd` in `optax.masked`. All other floating-point
-    leaves are sent and averaged, even if they are equal on all workers.
+    devices. In that case, `eval_params` computes checksums only for the leaves that you
+    have excluded from the algorithm, for example with `optax.masked`, because these
+    leaves are likely to be frozen. All other floating-point leaves are sent and
+    averaged, even if they are equal on all workers.
 
     Args:
       opt_state: The optimizer state, as `init` and `update` return it. For an
@@ -69,10 +70,11 @@ def eval_params(
         parameters: with some algorithms, `eval_params` would ignore it, and use a model
         stored in `opt_state`. To get the mean of the workers' moving averages, call
         `dj.average`.
-      axis_name: Name of the JAX axis that runs over the workers. Groups of workers have
-        several axes: `Workers({"hub": 2, "worker": 8})` makes two groups of eight. Pass
-        `workers.axis_name`, which holds both names, to get the mean of all 16 workers.
-        Pass "worker" to get a separate mean for each group.
+      axis_name: Name of the JAX axis that runs over the workers. There can be several
+        such axes: `Workers({"hub": 2, "worker": 8})` makes two groups of eight workers,
+        with the axes "hub" and "worker". Pass `workers.axis_name`, which holds both
+        names, to get the mean of all 16 workers. Pass "worker" to get a separate mean
+        for each group.
 
     Example:
       >>> import decentral_jax as dj, jax, jax.numpy as jnp

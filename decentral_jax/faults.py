@@ -21,11 +21,10 @@ def sample_active(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> jax.Array:
-    """Returns whether this worker takes part in a round, to simulate missing workers.
+    """Simulates missing workers: returns whether this worker takes part in an exchange.
 
-    In each round of communication, exactly `missing` workers do not take part. The
-    missing workers are drawn uniformly at random, with an independent draw for each
-    round.
+    In each round of communication, a fixed number of workers are missing. They are
+    drawn uniformly at random, with an independent draw for each round.
 
     Args:
       step: Number of the round. It must be equal on all workers.

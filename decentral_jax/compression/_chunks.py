@@ -22,11 +22,11 @@ class ChunkedTopK(Codec):
     bits: int | None
 
     def compress(self, key: jax.Array, x: jax.Array) -> tuple[jax.Array, ...]:
-        """Returns the positions of the kept entries, packed in bytes, and their values.
+        """Returns the positions and values of the largest entries in each chunk of `x`.
 
-        If `bits` is set, the values are rounded and packed in bytes, too. The returned
-        tuple then also holds two bfloat16 numbers per chunk: the smallest and the
-        largest magnitude of its kept entries.
+        The positions are packed in bytes. If `bits` is set, the values are rounded and
+        packed, too. The returned tuple then also holds two bfloat16 numbers per chunk:
+        the smallest and the largest magnitude of the values sent from that chunk.
         """
         count, width, k = self._layout(x.size)
         rows = jnp.pad(x.reshape(-1), (0, count * width - x.size)).reshape(count, width)
@@ -111,13 +111,14 @@ def chunked_top_k(
     finds the smallest and the largest magnitude of the `k` values. It cuts the range
     between them into :math:`2^{\mathrm{bits} - 1}` equal intervals. Each magnitude is
     rounded to the center of its interval. For example, with `bits=2` and magnitudes
-    from 1 to 5, each magnitude becomes 2 or 4. If a chunk has fewer than `k` nonzero
-    entries, some of the sent values are zeros. Rounding can turn these zeros into
-    nonzero values. To avoid this error, pass `bits=None`.
+    from 1 to 5, the intervals are 1 to 3 and 3 to 5, so each magnitude becomes 2 or 4.
+    If a chunk has fewer than `k` nonzero entries, some of the sent values are zeros.
+    Rounding can turn these zeros into nonzero values. To avoid this error, pass
+    `bits=None`.
 
-    With `bits=2` and the default `k` and `chunk`, the payload is 116 bytes per chunk,
-    141 times smaller than the chunk in float32. The SparseLoCo paper, cited below, also
-    uses two bits per value.
+    With `bits=2` and the default `k` and `chunk`, a worker sends 116 bytes per chunk,
+    141 times fewer than for the whole chunk in float32. The SparseLoCo paper, cited
+    below, also uses two bits per value.
 
     Args:
       k: Number of entries to keep per chunk. If a leaf has fewer entries than `chunk`,

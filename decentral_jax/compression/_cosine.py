@@ -40,10 +40,11 @@ class CosineTopK(Codec):
     divided_by: DividedBy
 
     def compress(self, key: jax.Array, x: jax.Array) -> tuple[jax.Array, ...]:
-        """Returns the positions and the values of the largest coefficients.
+        """Returns the largest coefficients of a cosine transform of `x`.
 
-        The positions are packed in bytes. Each position takes just enough bits to
-        identify an entry of a tile, such as 12 bits for a tile of 64 by 64.
+        Each rectangular tile of `x` is transformed separately. The result holds the
+        coefficients' positions, packed in bytes, and their values. A position takes as
+        few bits as possible, such as 12 bits for a tile of 64 by 64.
         """
         tiles = _Tiles(x.shape, self.tile)
         return self._selection(tiles).compress(key, tiles.frequencies(x))
@@ -51,7 +52,7 @@ class CosineTopK(Codec):
     def decompress(
         self, key: jax.Array | None, payload: PyTree, like: Like
     ) -> jax.Array:
-        """Returns the inverse cosine transform of the kept coefficients."""
+        """Returns the inverse cosine transform of the coefficients in `payload`."""
         tiles = _Tiles(like.shape, self.tile)
         return tiles.entries(self._coefficients(key, payload, tiles, like.dtype))
 
@@ -188,16 +189,15 @@ def cosine_top_k(
     row. A discrete cosine transform turns each tile into coefficients, one per
     frequency. A worker sends the `k` coefficients of largest magnitude from each tile.
     The algorithm DeMo, `dj.demo`, uses this codec. The defaults of `k` and `tile` come
-    from the code that DeMo's authors published. With these defaults, the payload for a
-    tile of 4,096 float32 entries is 176 bytes, 93 times smaller than the tile.
+    from the code that DeMo's authors published. With these defaults, a worker sends 176
+    bytes for a tile of 4,096 float32 entries, 93 times fewer than without compression.
 
-    All tiles of a leaf have the same shape. Each of the two axes is cut into as few
-    equal pieces as possible, of at most `tile` entries each. For example, with
-    `tile=64`, an axis of 96 entries is cut into two pieces of 48. But 67 is prime, so
-    equal pieces of an axis of 67 entries would have only one entry each. The codec
-    therefore pads this axis with zeros to 68 entries, and cuts it into two pieces
-    of 34. In general, an axis longer than `tile` is padded if its pieces would
-    otherwise be shorter than `tile / 2`.
+    All tiles of a leaf have the same shape. Each of the last two axes is cut into as
+    few equal pieces as possible, of at most `tile` entries each. For example, with
+    `tile=64`, an axis of 96 entries is cut into two pieces of 48. If an axis is longer
+    than `tile`, and its pieces would be shorter than `tile / 2`, the codec first pads
+    the axis with zeros. For example, 67 entries divide only into pieces of one entry,
+    so the codec pads them to 68 entries, and cuts these into two pieces of 34.
 
     Args:
       k: Number of coefficients to keep per tile. If a tile has fewer than `k`

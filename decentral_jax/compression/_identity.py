@@ -52,11 +52,11 @@ def identity() -> Identity:
 def nothing() -> Nothing:
     """Constructs a `Codec` that sends nothing.
 
-    This codec is meant for `dj.cser`, which has two compressors. `dj.cser` uses
-    `compressor` in every step, and `reset_compressor` once every `period` steps. If
-    `compressor` is `nothing()`, and `reset_compressor` is another codec, the workers
-    communicate only every `period` steps. In those steps, each worker compresses the
-    sum of its unsent updates, and the workers average the results.
+    This codec is meant for the algorithm `dj.cser`, which takes two compressors. The
+    first, `compressor`, compresses each step's update. The parts that it leaves out add
+    up. Once every `period` steps, `reset_compressor` compresses this sum, and the
+    workers average the results. If `compressor` is `nothing()`, and `reset_compressor`
+    is another codec, the workers thus communicate only every `period` steps.
 
     Example:
       >>> import decentral_jax as dj

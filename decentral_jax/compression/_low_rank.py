@@ -29,7 +29,10 @@ class LowRank:
     rank: int
 
     def init(self, leaves: list[jax.Array]) -> tuple[jax.Array, ...]:
-        """Returns the initial right factor of each leaf that will be compressed."""
+        """Returns a random first guess of `right` for each leaf to be compressed.
+
+        The compressor approximates each such leaf by a product `left @ right.T`.
+        """
         return tuple(self.start(x) for x in leaves if self.applies_to(x))
 
     def average(
@@ -70,34 +73,37 @@ class LowRank:
         return own, mean, tuple(unstack(list(map(_unit_columns, means, memory))))
 
     def applies_to(self, x: jax.Array) -> bool:
-        """Returns whether sending two factors in place of the leaf `x` saves bytes."""
+        """Returns whether it saves bytes to send the leaf `x` as two thin matrices."""
         if x.ndim < 2 or not x.size:
             return False
         rows, columns = x.size // x.shape[-1], x.shape[-1]
         return self.rank * (rows + columns) < x.size
 
     def start(self, x: jax.Array) -> jax.Array:
-        """Returns the initial right factor: random, and equal on all workers."""
+        """Returns a first guess of `right`, for approximating `x` by `left @ right.T`.
+
+        The guess is random, and equal on all workers.
+        """
         shape = x.shape[-1], self.rank
         start = jax.random.normal(jax.random.key(x.size), shape, jnp.float32)
         start = start.astype(widened(x.dtype))
         return _unit_columns(start, start).astype(x.dtype)
 
     def left(self, x: jax.Array, right: jax.Array) -> jax.Array:
-        """Returns `x @ right`, this worker's contribution to the left factor.
+        """Returns `x @ right`, a step toward approximating `x` by `left @ right.T`.
 
-        The leaf `x` is treated as the matrix `x.reshape(-1, x.shape[-1])`. `right` is
-        the current guess for the right factor. The equations of `low_rank` call this
-        guess :math:`Q`.
+        The leaf `x` is treated as the matrix `x.reshape(-1, x.shape[-1])`. The argument
+        `right` is the current guess for the right factor. The equations of `low_rank`
+        call this guess :math:`Q`.
         """
         return _times(_matrix(x, right), right)
 
     def right(self, x: jax.Array, left: jax.Array) -> jax.Array:
-        r"""Returns `x.T @ left`, this worker's contribution to the right factor.
+        r"""Returns `x.T @ left`, a step toward approximating `x` by `left @ right.T`.
 
-        The leaf `x` is treated as the matrix `x.reshape(-1, x.shape[-1])`. `left` is
-        the left factor, averaged over the workers and made orthonormal. The equations
-        of `low_rank` call this factor :math:`\hat P`.
+        The leaf `x` is treated as the matrix `x.reshape(-1, x.shape[-1])`. The argument
+        `left` has already been averaged over the workers, and has orthonormal columns.
+        The equations of `low_rank` call it :math:`\hat P`.
         """
         return _times(_matrix(x, left).mT, left)
 

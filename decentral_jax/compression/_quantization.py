@@ -33,7 +33,7 @@ class Sign(Codec):
         return lax.optimization_barrier(functools.reduce(operator.or_, signs)), scale
 
     def decompress(self, key: jax.Array, payload: PyTree, like: Like) -> jax.Array:
-        """Returns each entry's sign times the leaf's mean magnitude, from `payload`."""
+        """Returns the signs in `payload`, times the original leaf's mean magnitude."""
         bits, scale = payload
         positive = unpack(bits[None], like.shape)
         return jnp.where(positive.astype(bool), scale, -scale).astype(like.dtype)
@@ -62,8 +62,8 @@ class Quantize(Codec):
     def compress(self, key: jax.Array, x: jax.Array) -> tuple[jax.Array, jax.Array]:
         """Rounds each entry to one of `2**bits` evenly spaced values, called levels.
 
-        Returns the index of each entry's level, packed into bytes, and the scale. The
-        scale is the largest magnitude in `x`.
+        Returns a pair: the indices of the entries' levels, packed into bytes, and the
+        largest magnitude in `x`.
         """
         scale = jnp.max(_folded(jnp.maximum, x), initial=0).astype(x.dtype)
         top = 2**self.bits - 1
@@ -92,7 +92,7 @@ class Quantize(Codec):
         return pack(levels, self.bits), scale
 
     def decompress(self, key: jax.Array, payload: PyTree, like: Like) -> jax.Array:
-        """Rebuilds the rounded array, with the shape and dtype of `like`."""
+        """Decodes `payload` into an array with the shape and dtype of `like`."""
         planes, scale = payload
         # Map the levels from [0, top] back to [-scale, scale].
         level = unpack(planes, like.shape).astype(widened(like.dtype))
@@ -147,7 +147,7 @@ class Cast(Codec):
     linear = True
 
     def compress(self, key: jax.Array, x: jax.Array) -> jax.Array:
-        """Casts the array to the dtype in which it is sent."""
+        """Casts `x` to the `dtype` that you passed to `cast`."""
         return saturated(x, self.dtype)
 
     def decompress(self, key: jax.Array, payload: PyTree, like: Like) -> jax.Array:
@@ -223,8 +223,8 @@ def quantize(bits: int, *, stochastic: bool = True) -> Quantize:
 def cast(dtype: jax.typing.DTypeLike) -> Cast:
     """Constructs a `Codec` that sends entries in another floating-point dtype.
 
-    To average the workers' payloads, the codec adds them in float32 or a wider dtype,
-    and rounds the mean to `dtype`. If `dtype` has a small range, as float16 does,
+    To average the arrays that the workers send, the codec adds them in float32 or
+    wider, and rounds the mean to `dtype`. If `dtype` has a small range, like float16,
     finite numbers beyond that range are clipped instead of becoming infinite.
 
     Example:

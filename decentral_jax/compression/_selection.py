@@ -72,7 +72,10 @@ class RandomBlock(Selection):
         return self._position(key, x) < share(x.size, self.ratio)
 
     def decompress(self, key: jax.Array, payload: PyTree, like: Like) -> jax.Array:
-        """Returns an array with `payload` in the selected block, and 0 elsewhere."""
+        """Returns an array with `payload` at the entries that `key` selects.
+
+        All other entries are 0.
+        """
         size = math.prod(like.shape)
         if not size:
             return jnp.zeros(like.shape, like.dtype)
@@ -215,7 +218,7 @@ class RandomK(Selection):
 def random_block(ratio: float) -> RandomBlock:
     r"""Constructs a `Codec` that sends one random block of entries from each leaf.
 
-    The argument `ratio`, written :math:`r`, must be at least 1. From a leaf of
+    The argument `ratio` is the compression factor :math:`r \ge 1`. From a leaf of
     :math:`N` entries, a worker sends a block of :math:`\lceil N / r \rceil` consecutive
     entries. The block starts at a random entry. A block that reaches the end of the
     leaf continues at the beginning of the leaf. All workers choose the same block, so
@@ -240,7 +243,7 @@ def random_block(ratio: float) -> RandomBlock:
 def random_k(ratio: float) -> RandomK:
     r"""Constructs a `Codec` that sends randomly chosen entries of each leaf.
 
-    The argument `ratio`, written :math:`r`, must be at least 1. From a leaf of
+    The argument `ratio` is the compression factor :math:`r \ge 1`. From a leaf of
     :math:`N` entries, a worker sends :math:`k = \lceil N / r \rceil` distinct entries.
     All workers choose the same positions. `random_block` is usually faster: it sends
     the same number of entries, but in one consecutive block.
@@ -249,7 +252,7 @@ def random_k(ratio: float) -> RandomK:
     of almost equal length, and draws one entry from each segment. The first segment
     starts at a random entry, and the segments wrap around the end of the leaf. Because
     of this random start, every entry is sent with the same probability, :math:`k / N`.
-    The expected squared distance between a leaf :math:`x` and its decompressed payload
+    For a leaf :math:`x`, the expected squared error after compression and decompression
     is :math:`(1 - k / N) \|x\|^2`.
 
     References:

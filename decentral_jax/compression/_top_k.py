@@ -32,7 +32,7 @@ class TopK(Codec):
     whole_model: bool
 
     def compress(self, key: jax.Array, x: jax.Array) -> tuple[jax.Array, jax.Array]:
-        """Returns the values and the positions of the kept entries, as two vectors."""
+        """Returns two vectors: the largest-magnitude entries, and their positions."""
         check_numbered(x.shape)
         k = self.k if self.k is not None else share(x.size, self.ratio)
         if not x.size:
@@ -163,7 +163,7 @@ def top_k(
 ) -> TopK:
     r"""Constructs a `Codec` that sends the entries of largest magnitude.
 
-    The payload holds the values of these entries, and their positions as int32. Finding
+    A worker sends the values of these entries, and their positions as int32. Finding
     the largest entries of a large leaf is slow; `top_one` is usually faster.
 
     Args:

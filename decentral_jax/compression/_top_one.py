@@ -27,7 +27,10 @@ class TopOne(Codec):
     _is_elementwise = True
 
     def compress(self, key: jax.Array, x: jax.Array) -> tuple[jax.Array, jax.Array]:
-        """Returns the largest entry of each group, and its position in the group."""
+        """Divides the entries of `x` into groups, and keeps one entry per group.
+
+        Returns each group's entry of largest magnitude, and its position in the group.
+        """
         if not x.size:
             return x.reshape(-1), jnp.zeros(0, jnp.uint8)
         count, groups, width, dtype = self._layout(x)
@@ -140,9 +143,9 @@ def _first_largest_by_row(
 
 
 def top_one(ratio: float) -> TopOne:
-    r"""Constructs a `Codec` that sends the largest entry from each small group.
+    r"""Constructs a `Codec` that sends the largest of each small group of entries.
 
-    The argument `ratio`, written :math:`r`, must be at least 1. A leaf of :math:`N`
+    The argument `ratio` is the compression factor :math:`r \ge 1`. A leaf of :math:`N`
     entries is divided into :math:`M = \lceil N / r \rceil` groups. Group :math:`j`
     consists of the entries :math:`j, j + M, j + 2M, \dots` of the flattened leaf. From
     each group, a worker sends the entry of largest magnitude. If several entries are
@@ -155,7 +158,7 @@ def top_one(ratio: float) -> TopOne:
     smaller error. But `top_one` is usually faster, because it finds only the maximum of
     each group, instead of the largest entries of the whole leaf.
 
-    The payload holds the values and their positions within the groups. A group has at
+    Along with each value, a worker sends its position within its group. A group has at
     most :math:`\lceil r \rceil` entries. A position takes 1 byte in groups of up to 256
     entries, and 2 bytes in groups of up to 65,536 entries.
 

@@ -22,8 +22,8 @@ class Loader(Iterator[PyTree]):
 
     Each worker has its own *shard* of the examples, and reads it again and again. At
     the end of each pass over the shard, the worker skips any leftover examples that do
-    not fill a batch. All batches are therefore full. The order within a shard depends
-    only on the seed, the worker's index, and the number of the pass.
+    not fill a batch. All batches are therefore full. By default, each pass is shuffled.
+    The order depends only on `seed`, the worker's index, and the number of the pass.
 
     `next(loader)` returns NumPy arrays `[workers, batch_size, ...]`. If the workers are
     divided into groups, as in `dj.Workers({"hub": 2, "worker": 8})`, the shape begins
@@ -159,15 +159,15 @@ class Loader(Iterator[PyTree]):
         }
 
     def set_state(self, state: dict[str, Any]) -> None:
-        """Continues at a position from `get_state`, which may be from an earlier run.
+        """Continues reading at `state`, a position that `get_state` has returned.
 
-        This loader must have the same data and seed as the loader that returned the
-        position. Keep `batch_size` and `shards` the same, too. These two arguments may
-        differ only if you have also changed the number of workers, or their division
-        into groups.
+        The position may come from another loader, such as that of an earlier run. Both
+        loaders must have the same `data` and `seed`. They must also have the same
+        `batch_size` and `shards`, unless you have changed the number of workers, or how
+        the workers are grouped.
 
-        If the number of workers has changed, the shards are different, so the loader
-        cannot continue the earlier order of examples. It logs a warning, and continues
+        If the number of workers has changed, each worker has different examples, so the
+        loader cannot continue in the earlier order. It logs a warning, and continues
         in a new order. It also converts the position, so that the total number of
         examples already read stays about the same. For example, batch 100 with 4
         workers becomes batch 50 with 8 workers, at the same `batch_size`.

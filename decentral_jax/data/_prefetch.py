@@ -62,7 +62,7 @@ class Prefetcher(Iterator[PyTree]):
         the original iterator that you gave to `prefetch`.
 
         Raises:
-          TypeError: If the wrapped iterator has no method `get_state`.
+          TypeError: If the original iterator has no method `get_state`.
         """
         self._check_state()
         return self._state
@@ -97,17 +97,17 @@ class Prefetcher(Iterator[PyTree]):
 def prefetch(batches: Iterable[PyTree], workers: Workers, size: int = 2) -> Prefetcher:
     """Puts the next batches on the workers' devices ahead of time.
 
-    Only the transfers to the devices run in the background. The batches are still read
-    from `batches` in your own thread, inside the calls of `next`. Because JAX runs
-    steps asynchronously, this reading usually overlaps with the previous step. Reading
-    still delays training if a batch takes longer to read than a step takes to run. It
-    also delays training if your program waits for each step's result before it asks for
-    the next batch. In these cases, pass an iterator that reads in background threads,
-    such as one from Grain.
+    Only the transfers to the devices run in the background. Your own thread reads from
+    `batches`, whenever you call `next` on the returned iterator. Because JAX runs
+    training steps asynchronously, this reading usually overlaps with the previous step.
+    Reading still delays training if a batch takes longer to read than a step takes to
+    run. It also delays training if your program waits for each step's result before it
+    asks for the next batch. In these cases, pass an iterator that reads in background
+    threads, such as one from the library Grain.
 
     Args:
       batches: An iterable of batches, such as a `Loader`. Each array of a batch must
-        hold one entry per worker of this process, as in `[workers, batch_size, ...]`.
+        have one row per worker of this process, as in `[workers, batch_size, ...]`.
         If the workers are divided into groups, as in
         `dj.Workers({"hub": 2, "worker": 8})`, the shape begins with
         `[groups, workers_per_group]` instead.

@@ -32,20 +32,23 @@ logger = logging.getLogger(__name__)
 
 
 class Run(NamedTuple):
-    """The result of `run`. Below, K is the number of gradients that were applied."""
+    """The result of `run`, in which a master applies the gradients of workers.
+
+    Below, K is the number of gradients that were applied.
+    """
 
     params: Any  # The master's final parameters, in the dtypes of the initial ones.
     opt_state: optax.OptState  # The final state of the optimizer.
-    model_state: Any  # The master's final model state, or None if there is none.
+    model_state: Any  # The final model state, such as batch statistics, or None.
     # The loss and metrics by name, if you passed `has_aux=True`. Each is an array
     # [K, ...] with one row per applied gradient.
     metrics: dict[str, np.ndarray]
-    # For each applied gradient, which worker sent it, and how stale it was.
-    # To replay the run, pass the trace to `dj.asynchronous`. The trace is None with
-    # `synchronous=True`.
+    # For each applied gradient, the worker that sent it, and its staleness: by how many
+    # updates it was out of date. To replay the run, pass the trace to
+    # `dj.asynchronous`. The trace is None with `synchronous=True`.
     trace: Trace | None
-    # For each applied gradient, the position of its batch in the iterator of the worker
-    # that computed it. The shape is [K].
+    # For each applied gradient, which batch it was computed on, as an index into its
+    # worker's sequence of batches. The shape is [K].
     batch_indices: np.ndarray
     # A histogram: entry s is the number of applied gradients whose staleness was s.
     staleness_counts: np.ndarray
@@ -58,7 +61,7 @@ class Run(NamedTuple):
     # and compiling the gradient function and the master's update.
     seconds: float
     gradients_per_second: float  # Number of applied gradients divided by `seconds`.
-    master_seconds: float  # The part of `seconds` that the master spent on updates.
+    master_seconds: float  # Training time that the master spent applying gradients.
 
     @property
     def eval_params(self) -> Any:

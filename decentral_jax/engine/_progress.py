@@ -8,20 +8,20 @@ from typing import Any, NamedTuple, TextIO
 
 
 class Progress(NamedTuple):
-    """`run` passes this report to `on_progress` after each update of the model."""
+    """The report that `run` passes to your callback `on_progress` after each update."""
 
-    applied: int  # Number of gradients that the master has applied so far.
+    applied: int  # Number of gradients that have been applied so far.
     num_gradients: int  # Total number of gradients that the run will apply.
     # Training time so far. If the run has resumed from a checkpoint, this includes the
     # training time up to that checkpoint.
     seconds: float
-    staleness: int  # Staleness of the gradient that was applied last.
+    staleness: int  # By how many updates the last applied gradient was out of date.
     refused: int  # Number of gradients that were not applied because of NaN or inf.
     replaced: int  # Number of times that a worker has failed and was replaced.
-    # The master's current parameters. Later updates do not overwrite these arrays, so
-    # you can keep them and evaluate them later.
+    # The current parameters. Later updates do not overwrite these arrays, so you can
+    # keep them and evaluate them later.
     params: Any
-    # The master's model state, such as batch statistics. Later updates do not
+    # The current model state, such as batch statistics. Later updates do not
     # overwrite it, so you can keep it.
     model_state: Any = None
     # The metrics that a worker sent along with the last applied gradient.

@@ -59,19 +59,20 @@ def run(
     checkpoints: str | os.PathLike | None = None,
     checkpoint_every: int = 1000,
 ) -> Run:
-    r"""Trains with a master and workers that run in parallel, each at its own pace.
+    r"""Trains with workers that compute gradients in parallel, each at its own pace.
 
-    By default, the master applies gradients one at a time, in the order in which they
-    arrive. Each such update is a *tick*. At tick :math:`k`, the master has the
-    parameters :math:`x_k`, and receives a gradient from the worker :math:`w_k`. Let
-    :math:`g_w(x)` be the gradient that worker :math:`w` computes at the parameters
-    :math:`x`. The update is:
+    The workers send their gradients to a *master*, which holds the model. By default,
+    the master applies gradients one at a time, in the order in which they arrive. Each
+    such update is a *tick*. At tick :math:`k`, the master has the parameters
+    :math:`x_k`, and receives a gradient from the worker :math:`w_k`. Let :math:`g_w(x)`
+    be the gradient that worker :math:`w` computes at the parameters :math:`x`. The
+    update is:
 
     .. math:: x_{k+1} = x_k + \mathrm{optimizer}\bigl(g_{w_k}(x_{k - \tau_k})\bigr).
 
     Here, :math:`\tau_k` is the number of updates that the master has made since it last
-    sent parameters to this worker. This number is the *staleness* of the gradient. The
-    worker has thus computed the gradient from the older parameters
+    sent parameters to worker :math:`w_k`. This number is the *staleness* of the
+    gradient. The worker has thus computed the gradient from the older parameters
     :math:`x_{k - \tau_k}`. After the update, the master sends the new parameters
     :math:`x_{k+1}` to that worker only. In the result, `Run.trace` records :math:`w_k`
     and :math:`\tau_k` for each tick.
@@ -86,17 +87,17 @@ def run(
     BatchNorm. These variables are the *model state* :math:`s_k`, which the master sends
     to the workers together with the parameters. Along with its gradient, a worker
     returns an updated model state :math:`s'_k`. With n workers, the master's new state
-    is a weighted average, in which the returned state has the weight 1/n:
+    is a weighted average of its old state and the returned state:
 
     .. math:: s_{k+1} = (1 - \tfrac{1}{n}) s_k + \tfrac{1}{n} s'_k.
 
     With `synchronous=True`, the master waits for all workers that have batches left.
     The new model state is the mean of the states that these workers return. With or
     without `synchronous`, the running averages of BatchNorm adapt more slowly than with
-    one worker. With `synchronous=True`, these averages need about n times as many
-    batches to adapt, counting the batches of all workers. In asynchronous training,
-    they need up to about 2n times as many. If a run is short and has many workers, use
-    a smaller momentum for BatchNorm.
+    one worker. For these averages to adapt, n synchronous workers together need about n
+    times as many batches as a single worker does. Asynchronous workers need up to about
+    2n times as many. If a run is short and has many workers, use a smaller momentum for
+    BatchNorm.
 
     Only floating-point values of the model state are averaged. The master copies the
     other values, such as counters and PRNG keys, from the worker that sent the
@@ -170,9 +171,9 @@ def run(
         before the checkpoint. With one worker on a CPU, a resumed run ends with the
         same parameters as an uninterrupted run, bit for bit. With several workers on a
         CPU, the same holds if `synchronous=True` and every update includes a gradient
-        from every worker. This condition fails if a worker runs out of batches, or if
-        `num_gradients` is not a multiple of `num_workers`. To extend a finished run,
-        pass a larger `num_gradients`.
+        from every worker. An update lacks some gradients if a worker runs out of
+        batches, or if `num_gradients` is not a multiple of `num_workers`. To extend a
+        finished run, pass a larger `num_gradients`.
       checkpoint_every: Number of applied gradients between two checkpoints. With
         `synchronous=True`, one update applies several gradients. A checkpoint is then
         saved after each update that reaches or passes a multiple of `checkpoint_every`.
@@ -185,8 +186,8 @@ def run(
         model.
       ValueError: If all workers run out of batches before `num_gradients` gradients
         have been applied.
-      RuntimeError: If a worker fails after `max_failures` replacements, or if writing a
-        checkpoint fails in the background.
+      RuntimeError: If workers fail more than `max_failures` times in total, or if
+        writing a checkpoint fails in the background.
       FloatingPointError: If more than `max_refused` gradients in a row are not finite.
       TimeoutError: If the master hears from no worker for `timeout` seconds.
       ImportError: If you pass `actors` and Ray is not installed, or if you pass

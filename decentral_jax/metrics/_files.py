@@ -179,10 +179,10 @@ class JSONLines(_RowFile):
       path: Path of the file. Missing folders are created.
       start: To continue an existing file after a restart, pass the step of the restored
         checkpoint. Rows of later steps are removed, because the run will log them
-        again. An incomplete last row from a crash is removed, too. With `start=100`,
-        for example, `log` accepts steps from 101 on. To remove all rows and begin anew,
-        pass 0. With None, the logger raises a `FileExistsError` if the file already has
-        content.
+        again. For example, `start=100` keeps the rows up to step 100, and `log` then
+        accepts steps from 101 on. An incomplete last row from a crash is also removed.
+        To remove all rows and begin anew, pass 0. With None, the logger raises a
+        `FileExistsError` if the file already has content.
 
     Example:
       >>> import tempfile, decentral_jax as dj
@@ -234,8 +234,8 @@ class CSV(_RowFile):
 
     A crash can cut off the last row of a file, which then lacks its line break. When
     the logger continues such a file, it removes the last row if cells are missing, or
-    if the row's step is after `start`. Otherwise, it keeps the row, and warns that the
-    row's last number may lack digits.
+    if the row's step is after `start`. If the logger keeps the row, it warns that the
+    row's last number may have been cut short.
 
     If a metric's name begins with `=`, `+`, `-`, or `@`, a spreadsheet program could
     interpret it as a formula. To prevent this, the logger writes an apostrophe before

@@ -126,12 +126,11 @@ class TensorBoard(Logger):
 
     Args:
       folder: Folder for the event files. A resumed run can use the same folder.
-      start: If you resume a run, pass the step of the restored checkpoint. The logger
-        then marks the restart in the event file. The interrupted run may have logged
-        points after the checkpoint's step. To hide these points, run
-        `tensorboard --load_fast=false`. Without that flag, TensorBoard ignores the
-        restart. It may then show a metric's old points until new points of that metric
-        replace them.
+      start: If you resume a run, pass the step of the restored checkpoint. The
+        interrupted run may have logged points after that step, so the logger marks
+        these points as outdated. To hide them, run `tensorboard --load_fast=false`.
+        Without that flag, TensorBoard ignores the mark, and may show a metric's
+        outdated points until new points of that metric replace them.
     """
 
     def __init__(self, folder: str | os.PathLike, start: int | None = None):
