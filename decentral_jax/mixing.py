@@ -47,11 +47,11 @@ def worker_index(axis_name: AxisName = "workers") -> jax.Array:
     Raises:
       ValueError: If the workers that share a device do not form a consecutive range of
         indices. This can happen only with several worker axes. For example, take
-        `dj.Workers({"hub": 3, "worker": 2})` on two devices. Three hubs cannot be
-        divided between two devices, so each device gets one worker of each hub. The
-        workers are numbered hub by hub, so the first device holds the workers 0, 2,
-        and 4. To avoid the error, use a number of devices that divides the size of the
-        outermost axis.
+        `dj.Workers({"hub": 3, "worker": 2})`: three groups (hubs) of two workers each.
+        If there are two devices, they cannot divide the three hubs evenly, so each
+        device gets one worker of each hub. The workers are numbered hub by hub, so the
+        first device holds the workers 0, 2, and 4. To avoid the error, use a number of
+        devices that divides the size of the outermost axis.
 
     Example:
       >>> import decentral_jax as dj, jax
@@ -101,11 +101,11 @@ def mix(
     precision of `wire_dtype`, which is 8 significant bits for bfloat16.
 
     For a float32 tree, `wire_dtype="bfloat16"` usually halves the bytes that are sent.
-    The saving can be smaller if every entry of :math:`W` is :math:`1/n`. The workers
-    then send their values in bfloat16, but get the mean back in float32. With eight
-    workers on eight devices, for example, this saves only a quarter of the bytes.
-    `dj.average` computes the same mean, and can send both the values and the mean in
-    bfloat16.
+    The saving can be smaller if every entry of :math:`W` is :math:`1/n`. The round is
+    then an all-reduce, in which the workers send their values in bfloat16, but get the
+    mean back in float32. With eight workers on eight devices, for example, the saving
+    is only a quarter of the bytes. `dj.average` computes the same mean, and can send
+    both the values and the mean in bfloat16.
 
     Args:
       tree: This worker's pytree of floating-point arrays.
@@ -114,8 +114,9 @@ def mix(
         between them, such as separate pairs of workers.
       axis_name: Name of the worker axis. The size of this axis must be
         `topology.num_workers`.
-      step: The number of the round, an integer that is equal on all workers. If
-        `topology` is a schedule, you must pass this number, which selects the graph.
+      step: The number of the round, an integer that is equal on all workers. You need
+        to pass it only if `topology` is a schedule of more than one round. The number
+        then selects the graph for this round.
       active: Whether this worker takes part in the round: a boolean. For example,
         `dj.sample_active(step, missing=2)` is False on two random workers. None means
         that all workers take part. If you pass `active`, the mixing matrix must be
@@ -179,14 +180,14 @@ def average(
 
     .. math:: x_i \leftarrow \frac1n \sum_j x_j
 
-    With a `wire_dtype` such as "bfloat16", the arrays are rounded to that dtype, and
-    cut into one part per worker. Each worker is responsible for one part: it receives
-    that part from all workers, and averages it in at least float32. It then rounds this
-    mean to `wire_dtype`, and sends it to all workers. With one device per worker, the
-    parts and their means are both sent in `wire_dtype`. Sending bfloat16 then takes
-    half as many bytes as an all-reduce in float32, plus a little padding. If several
-    workers share a device, the saving is smaller: the device adds up their arrays, and
-    sends the sum in float32.
+    With a `wire_dtype` such as "bfloat16", each worker rounds its arrays to that dtype,
+    and cuts them into as many parts as there are workers. Worker :math:`i` receives
+    part :math:`i` from every worker, and averages these parts in at least float32. It
+    then rounds this mean to `wire_dtype`, and sends it to all workers. With one device
+    per worker, the parts and their means are both sent in `wire_dtype`. Sending
+    bfloat16 then takes half as many bytes as an all-reduce in float32, plus a little
+    padding. If several workers share a device, the saving is smaller: the device adds
+    up their arrays, and sends the sum in float32.
 
     With bfloat16, rounding the arrays and rounding their mean each cause a relative
     error of at most 0.4%. An error of that size can change a parameter more than a

@@ -64,9 +64,9 @@ class Peer:
     With a `compressor` :math:`C`, peers send fewer bytes, as in `dj.compressed_gossip`.
     Peer :math:`i` and its neighbors each store an approximation :math:`\hat x_i` of the
     model :math:`x_i`. In each step, the peer compresses the difference between its
-    model and this approximation. It sends the result to its neighbors. The peer and its
-    neighbors then add the result to :math:`\hat x_i`. The averaging uses these
-    approximations:
+    model and this approximation. It sends the compressed difference to its neighbors.
+    The peer and its neighbors then add the compressed difference to :math:`\hat x_i`.
+    The averaging uses the approximations:
 
     .. math::
        \hat x_i \leftarrow \hat x_i + C(x_i - \hat x_i), \qquad
@@ -78,8 +78,8 @@ class Peer:
 
     With an `outer` optimizer, your program takes several local steps before each
     exchange, as in DiLoCo. Let :math:`z_i` be the model from which these steps begin.
-    The peer averages the result of its local steps with the neighbors' results, which
-    gives :math:`\bar x_i`. The outer optimizer then updates :math:`z_i`, with
+    After the local steps, the peer averages its model with its neighbors' models. Call
+    this average :math:`\bar x_i`. The outer optimizer then updates :math:`z_i`, with
     :math:`z_i - \bar x_i` as its gradient. The next local steps begin from the new
     :math:`z_i`:
 
@@ -89,7 +89,7 @@ class Peer:
     both peers use the same outer optimizer, the copy consists of the model :math:`z_j`
     and the state of that optimizer. If the two peers' outer optimizers have states of
     different shapes, the peer instead copies the model that the neighbor's local steps
-    have produced. The peer then initializes its own outer optimizer again.
+    have produced. In that case, the peer also resets the state of its outer optimizer.
 
     If the environment variable `DECENTRAL_JAX_KEY` holds a secret key, the peer
     encrypts its messages, and answers only peers that have the same key. The command
@@ -116,11 +116,11 @@ class Peer:
         each connected neighbor, it uses the latest model that has arrived.
       timeout: Seconds to wait for a neighbor that is connected, but sends no model. A
         slow transfer does not cause a timeout, as long as data keeps arriving. If this
-        peer's current step took longer than `timeout`, the peer may wait as long as the
-        step took. For example, after a step of 30 seconds, the peer waits up to 30
-        seconds, even with `timeout=10`. With `outer`, the peer may likewise wait as
-        long as all its local steps since the previous exchange took. Once a neighbor
-        has timed out, later steps do not wait for it until it responds again.
+        peer has computed for longer than `timeout` in the current step, that computing
+        time replaces `timeout`. For example, after computing for 30 seconds, the peer
+        waits up to 30 seconds, even with `timeout=10`. With `outer`, the computing time
+        includes all local steps since the previous exchange. Once a neighbor has timed
+        out, later steps do not wait for it until it responds again.
       meet: Maximum number of seconds that the constructor waits for all neighbors to
         connect.
       record: Folder in which the peer logs which neighbors' models it has used in each
@@ -132,18 +132,18 @@ class Peer:
         by 0.3.
       join: Address of a running peer that this peer can reach, or a list of such
         addresses. Pass it instead of `topology`, `index`, and `addresses`. The peers
-        then find each other, and may join or leave at any time. They average their
-        models in pairs, which are drawn at random in each step. `join` requires a
-        secret key in the environment variable `DECENTRAL_JAX_KEY`. The first peer of a
-        run has nobody to join, so it passes its own address. Without `bind`, a peer
-        tries to listen on the same port number as in `join`. For example, with
-        `join="host:7000"`, it tries port 7000 of its own machine. If that fails, it
-        picks a free port.
+        then find each other, and may join or leave at any time. In each step, they form
+        random pairs, and each pair averages its two models. `join` requires a secret
+        key in the environment variable `DECENTRAL_JAX_KEY`. The first peer of a run has
+        nobody to join, so it passes its own address. If you do not pass `bind`, the
+        peer takes the port number from `join`, and tries to listen on it. For example,
+        with `join="host:7000"`, it tries port 7000 of its own machine. If that fails,
+        it picks a free port.
       outer: The outer optimizer, such as `optax.sgd(0.7, momentum=0.6, nesterov=True)`.
-        With None, the peer takes no outer step, and continues from the average. Outer
-        momentum combined with a `compressor` can give poor models. If you use both,
-        give the neighbors' models less weight, with a topology such as
-        `ring(8).lazy(0.3)`.
+        With None, training continues directly from the averaged model. If you combine a
+        `compressor` with an outer optimizer that has momentum, training can give poor
+        models. To counter this, give the neighbors' models less weight, with a topology
+        such as `ring(8).lazy(0.3)`.
       radius: Limits the harm that a neighbor with a bad model can do. Before averaging,
         the peer clips the difference between each neighbor's model and its own, so that
         the norm of the difference is at most `radius`. `dj.clipped_gossip` clips in the
@@ -285,16 +285,16 @@ class Peer:
     def outer_state(self) -> OuterState | None:
         """The state to save so that you can resume the outer optimizer later.
 
-        It is None if you did not pass `outer`. Otherwise, it is a pair
-        `(z, opt_state)`. `z` is the model from which the local steps begin, with
-        half-precision arrays stored as float32. `opt_state` is the state of the outer
-        optimizer. After an exchange, save this pair together with `Peer.step`. A
-        restarted peer normally copies a neighbor's state, and does not need the saved
-        values. If `step` is 0 after a restart, the peer has found no neighbor to copy
-        from. In that case, assign the saved values to `outer_state` and `step` before
-        the first local step. Then copy `z`, cast the copy to the dtypes of your
-        parameters, and train from it. Do not donate the arrays of `outer_state` to a
-        jitted function.
+        It is None if you did not pass `outer` to `Peer`. Otherwise, it is a pair
+        `(z, opt_state)`. `z` is the model from which the peer begins its local steps,
+        and `opt_state` is the state of the outer optimizer. In `z`, half-precision
+        arrays are stored as float32. After an exchange, save the pair together with
+        `Peer.step`. A restarted peer normally copies a neighbor's state, and does not
+        need the saved values. If `Peer.step` is 0 after a restart, the peer has found
+        no neighbor to copy from. In that case, assign the saved values to `outer_state`
+        and `step` before the first local step. Then copy `z`, cast the copy to the
+        dtypes of your parameters, and train from it. Do not donate the arrays of
+        `outer_state` to a jitted function.
         """
         return self._outer and self._outer.state
 
@@ -317,16 +317,16 @@ class Peer:
 
         `weight` says how much this peer's model counts, relative to the other peers'
         models. Repeated exchanges move all peers toward a mean in which each model
-        counts in proportion to its `weight`. For example, pass the number of local
-        steps as `weight`, so that faster peers count more. `finish` ignores these
-        weights. If you passed `record` to `Peer`, `weight` must be 1.
+        counts in proportion to its `weight`. For example, to let faster peers count
+        more, pass the number of local steps since the last exchange. `finish` ignores
+        these weights. If you passed `record` to `Peer`, `weight` must be 1.
 
         Raises:
-          RuntimeError: If `python -m decentral_jax.launch` has restarted this peer,
-            no neighbor that is still training has answered, and another peer has
-            finished by the time of this call. The restarted peer then has no model to
-            copy. If you have a checkpoint, you can avoid the error: set `Peer.step` to
-            the saved step before this call, and pass the saved model as `params`.
+          RuntimeError: If `python -m decentral_jax.launch` has restarted this peer too
+            late to copy a neighbor's model. Too late means that some peer has already
+            finished, and no neighbor that is still training has answered. If you have a
+            checkpoint, you can avoid the error: set `Peer.step` to the saved step
+            before this call, and pass the saved model as `params`.
         """
         weight = float(check_interval("weight", weight, 0, 2.0**63, "neither"))
         if weight != 1 and self._record is not None:
@@ -369,7 +369,7 @@ class Peer:
         Call this method in every peer, after the last step. It waits for each neighbor,
         until that neighbor calls `finish` too or disconnects. Normally, all connected
         peers get the same result, bit for bit. The results can differ if, for example,
-        a connection fails during this call. All models have the same weight. The
+        a connection fails during this call. All models count equally in the mean. The
         arguments `compressor` and `radius` of `Peer`, which compress and clip models
         during training, do not apply here. Models with NaN or infinity are left out.
 
@@ -427,11 +427,11 @@ class Peer:
         """Disconnects this peer. Its neighbors continue without it.
 
         Neighbors may still need the last model that this peer has passed to `start`.
-        This method first waits up to `timeout` seconds for them to receive that model.
-        With `timeout=None`, it waits as long as the transfers make progress. It still
-        gives up on a neighbor that stays silent for the time that you set with
-        `Peer(timeout=...)`. This time is extended by 10 seconds if a transfer to or
-        from that neighbor has already begun.
+        Before it disconnects, the peer waits up to `timeout` seconds for them to
+        receive that model. With `timeout=None`, it waits as long as the transfers make
+        progress. Even with None, the peer gives up on a silent neighbor after the
+        number of seconds that you set with `Peer(timeout=...)`. It allows 10 more
+        seconds of silence if a transfer to or from that neighbor has already begun.
         """
         with self._transport.protocol() as protocol:
             protocol.ignored = frozenset(self.ignored)
@@ -628,19 +628,20 @@ class Pending:
     def mixed(self, timeout: float | None = None) -> optax.Params:
         """Returns the weighted average of this peer's model and the received models.
 
-        This method waits until it has a recent model from each neighbor. A model is
-        recent if it is at most `staleness` steps out of date (see `Peer`). With
-        `staleness=None`, the method does not wait for new models.
+        This method waits until it has a recent model from each neighbor. With
+        `Peer(staleness=k)`, a model is recent if it is at most `k` steps out of date.
+        With `staleness=None`, the method does not wait for new models.
 
         The argument `timeout` limits the wait, in seconds. With `timeout=None`, the
         method waits as long as the transfers make progress. It still gives up on a
         neighbor that sends no model within the time that you set with
         `Peer(timeout=...)`.
 
-        If you passed `outer` to `Peer`, the result is the model after the outer step.
-        With or without `outer`, a peer that has fallen behind its neighbors may get a
-        copy of a neighbor's model as the result. Calling this method again returns the
-        same result.
+        If you passed an `outer` optimizer to `Peer`, that optimizer uses the average to
+        update the model, and this method returns the updated model. With or without
+        `outer`, a peer that has fallen behind its neighbors may get a copy of a
+        neighbor's model as the result. Calling this method again returns the same
+        result.
         """
         if self._finish is not None:
             self._result = self._finish(timeout)

@@ -48,15 +48,15 @@ class Heard(_Fields):
         entry, for the copied model.
       caught_up: True if the peer replaced its model with a neighbor's, because it had
         fallen behind or been disconnected. `steps` then has only one entry, for the
-        copied model. Without an outer optimizer, the peer still adds the current step's
-        update to the copy. With an outer optimizer, copying the model takes the place
-        of the training step, so `joined` is True as well.
+        copied model. Normally, the peer still completes the step, by adding its own
+        optimizer's update to the copy. With `Peer(outer=...)`, however, copying the
+        model takes the place of the training step, so `joined` is True as well.
       processes: Maps a peer's index to the random ID of its process. There is one entry
-        for this peer, and one for each neighbor in `steps`. A peer may repeat a step
-        number after it restarts or copies a neighbor's model. The ID tells apart two
-        models that a peer sent with the same step number. Each peer draws a new ID
-        whenever it starts. The peer also changes its ID whenever copying a model makes
-        it repeat a step number.
+        for this peer, and one for each neighbor in `steps`. A peer's step number can go
+        back when the peer restarts or copies a neighbor's model. The peer may then send
+        two different models with the same step number. These models have different IDs,
+        because a peer gets a new ID whenever it starts, and whenever copying a model
+        makes it repeat a step number.
     """
 
     __slots__ = ()

@@ -37,17 +37,20 @@ class ReplayState(NamedTuple):
     count: jax.typing.ArrayLike  # Number of `update` calls so far, an int32 scalar.
     # This worker's most recent models, which other workers may still need. Each leaf
     # has the shape [D, ...], where D is the number of stored models. The model of step
-    # t is stored in row t % D. If the peer has repeated a step number, t is instead the
-    # model's serial number from `Trace.numbers`. With a `compressor`, the stored models
-    # are the approximations that the neighbors build from this worker's compressed
-    # messages. With `outer`, this field is a pair: the stored models, and the
-    # `Peer.outer_state` that belongs to each of them.
+    # t is stored in row t % D. If the peer that this worker replays has used a step
+    # number twice, t is instead the model's unique number from `Trace.numbers`. If you
+    # passed a `compressor` to `replay`, the stored models are the approximations that
+    # the neighbors build from this worker's compressed messages. If you passed `outer`,
+    # this field is a pair: the stored models, and the outer optimizer's state for each
+    # of them, in the format of `Peer.outer_state`.
     recent: optax.Params
-    # State of the `optimizer` that you passed to `replay`. With `outer` or
-    # `compressor`, this field is a dictionary, and the optimizer's state is under the
-    # key "local". With `outer`, the key "outer" holds `Peer.outer_state`. With
-    # `compressor`, "public" holds the neighbors' approximation of this worker's model,
-    # and "is_whole" says whether the worker will next send its model uncompressed.
+    # State of the `optimizer` that you passed to `replay`. If you also passed `outer`
+    # or `compressor`, this field is a dictionary, with that state under the key
+    # "local". With `outer`, the key "outer" holds the outer optimizer's state, in the
+    # format of `Peer.outer_state`. With `compressor`, the key "public" holds the
+    # approximation of this worker's model that the neighbors build from its compressed
+    # messages. The key "is_whole" then says whether the worker will next send its model
+    # uncompressed.
     inner: optax.OptState
 
 
@@ -94,14 +97,16 @@ def replay(
     round, give worker `i` the batch that the peer used in that step.
 
     One step of a slow peer can span several rounds. The worker that replays this peer
-    computes gradients in each of these rounds, but uses only those from the last one.
+    computes gradients in each of these rounds, but uses only the last round's
+    gradients.
 
-    If the peers used an outer optimizer, pass it as `outer`. Each peer then repeats a
-    cycle of `period` local steps and one exchange, and `trace.steps` counts these
-    cycles. Replaying one round takes `period` calls of `update`. If a cycle spans
-    several rounds, the worker takes all the local steps in the first round. In the
-    remaining rounds, the peer was only waiting for its neighbors' models, so the worker
-    ignores its gradients.
+    If the peers used an outer optimizer, pass it as `outer`. Such peers repeat a
+    *cycle*: several local steps, followed by one exchange. Pass the number of local
+    steps per cycle as `period`. The trace then records each whole cycle as one step,
+    and replaying one round takes `period` calls of `update`. If a cycle spans several
+    rounds, the worker takes all the local steps in the first round. In the remaining
+    rounds, the peer was only waiting for its neighbors' models, so the worker ignores
+    the gradients of those rounds.
 
     If a peer restarted and copied a neighbor's model, its worker copies that model too,
     and initializes its optimizer state again. After the last round of the trace, the

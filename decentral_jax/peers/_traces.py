@@ -47,11 +47,11 @@ class Trace:
     Which models a peer uses depends on timing, so `replay` needs a trace to repeat the
     run. The trace sorts the steps of all peers into groups, called *rounds*. Unlike a
     round of gossip, such a round need not include every peer. In a round, each peer
-    finishes at most one step. A peer finishes its next step in the first round in which
-    the neighbors' models for that step exist. A peer may thus finish no step for
-    several rounds, while its neighbors compute the models that it needs. No step needs
-    the result of another step of the same round. A replay can therefore compute all
-    steps of a round at the same time.
+    finishes at most one step. A peer can finish a step only after its neighbors have
+    computed the models that the step uses. The trace puts each step in the earliest
+    possible round. A peer may finish no step for several rounds, while it waits for
+    such models. No step needs the result of another step of the same round. A replay
+    can therefore compute all steps of a round at the same time.
 
     In the shapes below, K is the number of rounds, and n is the number of peers. The
     entry `[k, i]` of an array describes peer `i` in round `k`.
@@ -61,17 +61,18 @@ class Trace:
         choose the batches of a replay.
       ends: Whether the peer finishes its current step in the round, `[K, n]`.
       used: Which models the peers used, `[K, n, n]`. If peer `i` used a model of peer
-        `j` in round `k`, the entry `[k, i, j]` is the serial number of that model.
-        Otherwise, the entry is -1. The serial number is normally the step in which peer
-        `j` sent the model; see `numbers` for the exception. Because `used` can be
-        large, it is computed only when it is first needed.
+        `j` in round `k`, the entry `[k, i, j]` is a number that identifies that model.
+        Otherwise, the entry is -1. The number is normally the step in which peer `j`
+        sent the model. It can differ if peer `j` has gone back to an earlier step; see
+        the attribute `numbers`. Because `used` can be large, it is computed only when
+        it is first needed.
       joins: Whether the peer copied a neighbor's model instead of taking a step, for
         example because it started late. The shape is `[K, n]`.
       catches_up: Whether a running peer replaced its model with a neighbor's, because
         it had fallen behind or been disconnected. A peer without an outer optimizer
         still completes the step in which it catches up: it adds that step's update to
-        the copied model. For that step, `joins` is therefore False. The shape is
-        `[K, n]`.
+        the copied model. Because the copy does not take the place of the step, the
+        attribute `joins` is False in this case. The shape is `[K, n]`.
       seconds: Time at which the peer finished the step, `[K, n]`. In a real run, it is
         the peer's `time.time()`. It is NaN in rounds in which the peer finishes no
         step.

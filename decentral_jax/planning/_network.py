@@ -13,8 +13,8 @@ class Network:
     """Bandwidths and latencies between workers.
 
     Attributes:
-      bandwidth: Bytes per second. Pass a matrix `[n, n]` whose entry `[i, j]` is for
-        messages from worker `i` to worker `j`, or one number for all pairs. The
+      bandwidth: Bytes per second. Pass one number for all pairs of workers, or a matrix
+        whose entry `[i, j]` is the bandwidth from worker `i` to worker `j`. The
         diagonal is ignored.
       latency: Seconds that an empty message takes to arrive. Like `bandwidth`, it is a
         matrix or one number.
@@ -82,14 +82,15 @@ class Network:
         return times
 
     def collective_seconds(self, collective: Collective) -> float:
-        """Returns the seconds that the traffic of a `dj.Collective` takes.
+        """Returns the seconds that a collective operation takes on this network.
 
-        A `Collective` of the kind "ppermute" can include several messages per worker.
-        Each worker is assumed to send only one message at a time, and to receive only
-        one at a time. The result is the time of the worker that finishes last.
+        `collective` is a `dj.Collective`, which describes what the workers send. In a
+        collective of the kind "ppermute", each worker may send several messages. Each
+        worker is assumed to send only one message at a time, and to receive only one at
+        a time. The result is the time until the last worker has finished.
 
-        For other collectives, such as an all-reduce, this method uses the timing in the
-        attribute `measured`. Without such a timing, it assumes that messages travel
+        For other kinds, such as an all-reduce, this method uses the timing of that kind
+        from `Network.measured`. Without such a timing, it assumes that messages travel
         around a ring, from worker 0 to worker 1, and so on. The slowest link of that
         ring then determines the time.
         """

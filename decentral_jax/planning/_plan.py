@@ -62,17 +62,19 @@ class PlannedStep:
         `dj.planning.measure` stores in the `Network`. If your `Network` lacks this
         timing, the estimate is 0. If you pass your own `algorithms` to
         `dj.planning.plan`, compression time is never included.
-      seconds: Seconds per step: the time of computation plus `exchange`. There is one
-        exception. If you call `dj.planning.plan` on a TPU, the plan assumes that the
-        algorithm "streaming DiLoCo" communicates while it computes. For that algorithm,
-        `seconds` is then less than this sum.
+      seconds: Seconds per step: the sum of the computation time and the communication
+        time (the attribute `exchange`). There is one exception. If you call
+        `dj.planning.plan` on a TPU, the plan assumes that the algorithm "streaming
+        DiLoCo" communicates while it computes. For that algorithm, `seconds` is then
+        less than the sum.
       state: Bytes of optimizer state per worker. If you passed no optimizer to
         `dj.planning.plan`, this number assumes plain SGD.
-      call: Python code that constructs the algorithm. In it, the name `optimizer`
-        stands for your optimizer. With `different_data=True`, the plan can include "1
-        entry in 16", an algorithm that sends a sixteenth of the entries per step. If
-        you passed no `optimizer` to `dj.planning.plan`, the code for "1 entry in 16"
-        suits plain SGD, but not Adam. To get code that suits Adam, pass `optimizer`.
+      call: Python code that constructs the algorithm. In this code, the name
+        `optimizer` stands for your optimizer. A plan made with `different_data=True`
+        can include an algorithm named "1 entry in 16", which sends a sixteenth of the
+        array entries in each step. If you passed no `optimizer` to `dj.planning.plan`,
+        the code for that algorithm suits plain SGD, but not Adam. To get code that
+        suits Adam, pass `optimizer`.
       loss: How much higher the final test loss was with this algorithm than with an
         all-reduce, in this library's experiments with small language models. A range,
         such as "+0.5 to +2.8%", gives the smallest and the largest increase among the
@@ -107,8 +109,8 @@ class Plan(Sequence[PlannedStep]):
       recommended: Name of the first algorithm in `steps` that is fast enough. An
         algorithm is fast enough if a training step takes at most 10% longer than its
         computation alone. If no algorithm is fast enough, the fastest one is
-        recommended. This choice considers only time. If the plan gives advice, ignore
-        `recommended`, and use the algorithm in `Plan.call`, which is chosen by both
+        recommended. This choice considers only time. If `Plan.call` is not empty, use
+        the algorithm in `Plan.call` instead, because the plan chooses that one by both
         time and loss.
       left_out: Pairs `(name, reason)` for the algorithms that the plan considered, but
         left out. An algorithm may reject your optimizer or your parameters, for example
@@ -119,14 +121,15 @@ class Plan(Sequence[PlannedStep]):
         if you passed `different_data=True`.
       advice: Predictions for the all-reduce, and for `dj.send_less` with `ratio` set to
         30, 200, and 1000, in this order. A ratio of 30 means about 30 times fewer bytes
-        than the all-reduce sends. A ratio may be unusable, for example because your run
-        is too short. Such a ratio appears in `left_out`, not in `advice`.
-      call: Python code that constructs the advised algorithm. The plan chooses among
-        the entries of `advice`. It never chooses the ratio 1000, which raises the loss
+        than the all-reduce sends. If a ratio does not suit your run, for example
+        because the run is too short, that ratio appears in `left_out` instead.
+      call: Python code that constructs the advised algorithm. The candidates are the
+        entries of `advice`: first the all-reduce, then `dj.send_less` with the ratios
+        30, 200, and 1000. The plan never chooses the ratio 1000, which raises the loss
         too much. With `different_data=True`, it does not choose the ratio 200 either.
-        Of the remaining entries, it takes the first one whose training step takes at
-        most 10% longer than the computation alone. If there is none, it takes the
-        fastest one.
+        Of the remaining candidates, it chooses the first one whose training step takes
+        at most 10% longer than the computation alone. If no candidate is that fast, the
+        plan chooses the fastest one.
     """
 
     steps: tuple[PlannedStep, ...]
@@ -226,17 +229,17 @@ def plan(
         `different_data=True`.
       steps: Number of steps over which the plan averages each algorithm's traffic and
         time per step. It is not the length of your run, which is `num_steps`. By
-        default, the plan uses the number of steps after which the algorithm's traffic
-        repeats. You must pass `steps` if the traffic does not repeat from the start,
-        for example because it changes after a warm-up.
+        default, the plan averages over one cycle of the traffic, such as 8 steps for an
+        algorithm that sends in every eighth step. You must pass `steps` if the traffic
+        does not follow one fixed cycle, for example because it changes after a warm-up.
       num_steps: Number of steps of your training run. If you omit it, the plan assumes
         that the run is long enough for every algorithm.
       different_data: Whether each worker holds its own kind of data, such as its own
         classes or the data of its own users. With True, the plan compares a different
         set of algorithms. For example, it adds `dj.dsgt`, in which each worker
-        estimates the mean gradient of all workers. It leaves out local SGD and DiLoCo,
-        because on such data they can converge to a model that does not minimize the
-        overall loss.
+        estimates the mean gradient of all workers. The plan leaves out local SGD and
+        DiLoCo, because on such data they can converge to a model that does not minimize
+        the overall loss.
       optimizer: Your optax optimizer, or a learning rate for plain SGD. The plan uses
         it to compute `PlannedStep.state`, the size of each algorithm's optimizer state.
 
