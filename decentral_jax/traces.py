@@ -31,12 +31,13 @@ _MAX_BYTES = 2 * GIB  # after decompression
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Trace:
-    r"""The sequence of gradients that arrive at a master, one per tick.
+    r"""The order in which the workers' gradients arrive in asynchronous training.
 
-    A trace has :math:`K` ticks, numbered from 0. At tick :math:`k`, the master applies
-    the gradient of worker :math:`w_k` to the current model :math:`x_k`. The worker
-    computed this gradient at :math:`x_{k - \tau_k}`, the model that the master held
-    :math:`\tau_k` ticks earlier.
+    A coordinator, called the master, holds the model. Each arrival of a gradient at the
+    master is one tick. A trace has :math:`K` ticks, numbered from 0. At tick :math:`k`,
+    the master applies the gradient of worker :math:`w_k` to the current model
+    :math:`x_k`. The worker computed this gradient at :math:`x_{k - \tau_k}`, the model
+    that the master held :math:`\tau_k` ticks earlier.
 
     Attributes:
       workers: Worker :math:`w_k` at each tick, shape `[K]`, int32.
@@ -98,7 +99,7 @@ class Trace:
         return len(self.workers)
 
     def save(self, path: str | os.PathLike) -> None:
-        """Writes the trace to a NumPy `.npz` file, without adding an extension.
+        """Writes the trace to a NumPy `.npz` file. No extension is added to `path`.
 
         Raises:
           ValueError: If the arrays of the trace take about 2 GiB or more, which is too
@@ -157,10 +158,10 @@ def load(path: str | os.PathLike) -> Trace:
 
 
 def round_robin(num_workers: int, num_ticks: int) -> Trace:
-    """Returns the trace of equally fast workers, which take turns.
+    """Returns the trace of equally fast workers, which deliver gradients in turn.
 
-    The first gradient has a staleness of 0. The staleness then grows by 1 per tick
-    until it reaches `num_workers - 1`, and stays at that value.
+    The first gradient has a staleness of 0. The staleness then grows by 1 with each
+    gradient until it reaches `num_workers - 1`, and stays at that value.
 
     Example:
       >>> import decentral_jax as dj
@@ -181,7 +182,7 @@ def from_speeds(
     Each worker starts its next gradient as soon as its previous one has reached the
     master, which holds the model. Gradients that arrive at the same time are applied in
     the order of the workers' numbers. A gradient's staleness is the number of other
-    gradients that were applied while the worker computed it.
+    gradients that the master applied while this gradient was being computed.
 
     Args:
       seconds: Mean time that each worker needs for a gradient, in seconds. Pass one
@@ -241,11 +242,11 @@ def uniform_delay(
 ) -> Trace:
     r"""Returns a trace with random artificial delays.
 
-    The staleness :math:`\tau_k` of tick :math:`k` is drawn uniformly from
-    :math:`0, \dots, \min(k, D)`, where :math:`D` is `max_delay`. The workers take
-    turns. The delays do not depend on `num_workers`, so a single worker is enough to
-    study their effect. To replay the trace, `dj.asynchronous` stores up to :math:`D`
-    past models.
+    The workers take turns to deliver gradients, one per tick. The delay (staleness) of
+    the gradient in tick :math:`k` is drawn uniformly from :math:`0, \dots, \min(k, D)`,
+    where :math:`D` is `max_delay`. The delays do not depend on `num_workers`, so a
+    single worker is enough to study their effect. To replay the trace,
+    `dj.asynchronous` stores up to :math:`D` past models.
 
     Example:
       >>> import decentral_jax as dj

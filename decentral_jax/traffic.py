@@ -122,7 +122,7 @@ def communication_costs(
     """Counts the bytes that a worker sends in each step of an algorithm.
 
     Many algorithms communicate in only some steps, in a pattern that repeats. By
-    default, the result covers one period of this pattern.
+    default, the result covers one repetition of this pattern, called a period.
 
     `tx.init` and `tx.update` are only traced, not run. The only values that this
     function computes are the step counters in the optimizer state, because they decide
@@ -149,8 +149,7 @@ def communication_costs(
 
     Raises:
       ValueError: If `steps` is None, and the traffic does not repeat within 65,536
-        steps. Traffic that repeats only after a warm-up raises this error, too. To
-        avoid the error, pass `steps`.
+        steps, or repeats only after a warm-up. To avoid the error, pass `steps`.
 
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp

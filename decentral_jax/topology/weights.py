@@ -18,7 +18,7 @@ NEGLIGIBLE = 1e-5
 def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topology:
     r"""Optimizes the weights of a topology, so that the workers agree fastest.
 
-    The result uses only edges that `topology` already has. Its weights maximize the
+    The result uses only edges that `topology` already has. The new weights maximize the
     spectral gap under the constraints below. The function needs the package cvxpy.
 
     Let :math:`\lambda_n` be the smallest eigenvalue of the new mixing matrix :math:`W`,
@@ -38,10 +38,10 @@ def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topol
     `dj.d_psgd` if you pass `order="adapt_then_combine"`, which puts gossip after the
     optimizer's step. In other cases, you may need a larger `min_eigenvalue`:
 
-    - By default, `dj.d_psgd` gossips before the optimizer's step. It then needs a very
-      small learning rate :math:`\gamma` if :math:`\lambda_n` is near -1. For example,
-      with plain SGD and the loss :math:`x^2 / 2` on every worker, it converges only if
-      :math:`\gamma < 1 + \lambda_n`.
+    - By default, `dj.d_psgd` gossips before the optimizer's step. This order needs a
+      very small learning rate :math:`\gamma` if :math:`\lambda_n` is near -1. For
+      example, with plain SGD and the loss :math:`x^2 / 2` on every worker, training
+      converges only if :math:`\gamma < 1 + \lambda_n`.
     - `dj.d2` requires :math:`\lambda_n > -1/3`.
     - If :math:`\lambda_n` is near -1, algorithms that estimate the mean gradient by
       gossip, such as `dj.dsgt`, need a small learning rate.
@@ -107,11 +107,11 @@ def reweighted(topology: Topology, shares: ArrayLike) -> Topology:
     .. math:: H_{ij} = W_{ij} \min(1, b_j / b_i) \quad (j \ne i).
 
     Each diagonal entry is chosen so that its row sums to one. Gossip with :math:`H`
-    leaves the weighted mean :math:`\sum_i b_i x_i` of the values :math:`x_i` unchanged.
-    Once the workers agree, they therefore all hold this mean. If two neighbors have
-    different shares, gossip with :math:`H` can change the unweighted mean. In that
-    case, `dj.d_psgd` and other algorithms that must preserve the unweighted mean reject
-    :math:`H`.
+    does not change the weighted mean :math:`\sum_i b_i x_i`, where :math:`x_i` is the
+    value of worker :math:`i`. So once gossip has made all values equal, every worker
+    holds this mean. If two neighbors have different shares, gossip with :math:`H` can
+    change the unweighted mean. In that case, `dj.d_psgd` and other algorithms that must
+    preserve the unweighted mean reject :math:`H`.
 
     If one round of `topology` gives the exact mean, as on `complete(n)`, the function
     does not use the formula above. Instead, it sets every row of :math:`H` to the

@@ -47,15 +47,15 @@ def check_fits_in(state: optax.OptState, wrapper: str) -> None:
 class AccumulationState(NamedTuple):
     """State of `accumulate`."""
 
-    # shape=(), dtype=int32: number of gradients that have been added to `total`
+    # shape=(), dtype=int32: number of gradients since the optimizer's last step
     micro_step: jax.typing.ArrayLike
     # Weighted sum of this worker's gradients since the optimizer's last step. Shaped
     # like the parameters, in at least float32.
     total: optax.Updates
     # State of the wrapped optimizer.
     inner: optax.OptState
-    # shape=(), dtype=float32: an internal number from which `dj.accumulate` recovers
-    # the sum of the weights of the gradients in `total`
+    # shape=(), dtype=float32: an internal encoding of the sum of the weights that the
+    # gradients have had since the optimizer's last step
     excess: jax.typing.ArrayLike = 0.0
 
 
@@ -85,12 +85,13 @@ def accumulate(
     *,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Takes one step of an optimizer with the mean of `steps` gradients.
+    r"""Collects several gradients, and takes one optimizer step with their mean.
 
-    Each call of `update` is a micro-step. Let :math:`K` be the argument `steps`. Let
-    :math:`g_t` be the gradient of micro-step :math:`t = 0, 1, \dots`, and let
-    :math:`w_t` be the weight of this gradient in the mean. The weight is 1, unless you
-    pass a weight to `update` as described below. The update is
+    Each call of `update` is a micro-step. Let :math:`K` be `steps`, the number of
+    gradients per mean. Let :math:`g_t` be the gradient of micro-step
+    :math:`t = 0, 1, \dots`, and let :math:`w_t` be the weight of this gradient in the
+    mean. The weight is 1, unless you pass a weight to `update` as described below. The
+    update is
 
     .. math::
        u_t = \begin{cases}
@@ -111,15 +112,15 @@ def accumulate(
     - With `weight=num_tokens`, the optimizer gets the gradient of the mean loss over
       all tokens in this worker's :math:`K` batches.
     - With `worker_weight=num_tokens`, the optimizer gets the same gradient as with
-      `weight`. In addition, `dj.accumulate` sums the :math:`K` token counts. The
-      optimizer receives this sum as its own keyword argument `worker_weight`. If the
-      optimizer contains `dj.average_gradients`, that transformation then computes the
-      gradient of the mean loss over the tokens of all workers. Some algorithms, such as
-      `dj.d_psgd`, reject `worker_weight`.
+      `weight`. In addition, `dj.accumulate` sums the :math:`K` token counts, and passes
+      the sum to the optimizer as `worker_weight`. If the optimizer contains
+      `dj.average_gradients`, that transformation then computes the gradient of the mean
+      loss over the tokens of all workers. Some algorithms, such as `dj.d_psgd`, reject
+      `worker_weight`.
 
-    At the end of a run or an epoch, the current sum may hold fewer than `steps`
-    gradients. To use these gradients, pass `flush=True` to the last call of `update`,
-    on all workers. The optimizer then takes its step at once, and a new sum begins.
+    A run or an epoch may end when fewer than :math:`K` gradients have been collected.
+    To use these gradients, pass `flush=True` to the last call of `update`, on all
+    workers. The optimizer then takes its step at once, and collecting starts over.
 
     Put `dj.accumulate` around the whole algorithm, as in
     `dj.accumulate(dj.d_psgd(...), 4)`. The reverse,

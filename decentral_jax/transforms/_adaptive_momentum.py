@@ -21,10 +21,11 @@ class AdaptiveMomentumState(NamedTuple):
     """State of `adaptive_momentum`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of exchanges so far
-    # Momentum m, equal on all workers. Shaped like the parameters, in at least float32.
+    # The momentum that enlarges the workers' mean change. It is equal on all workers.
+    # Shaped like the parameters, in at least float32.
     momentum: optax.Updates
-    # State of `dj.measure_agreement`, which measures how similar the changes are. It
-    # contains the state of the transformation that you passed as `exchange`.
+    # State of `dj.measure_agreement`, which measures how similar the workers' changes
+    # are. This state contains the state of the argument `exchange`.
     inner: AgreementState
 
     schedules = ("count",)  # continues if the number of workers changes
@@ -52,13 +53,13 @@ def adaptive_momentum(
     The argument `exchange` is a transformation that averages the changes over the
     workers. Let :math:`\bar d` be the mean change that it returns. The agreement
     :math:`\rho` says how similar the changes are. Without compression, it is about
-    :math:`1/n` if the changes are independent noise, and 1 if they are equal. At each
-    exchange, `dj.adaptive_momentum` measures :math:`\rho` with `dj.measure_agreement`,
-    and clips :math:`\rho` to :math:`[1/n, 1]`. It then computes an extra update that
-    enlarges the mean change. The lower the agreement, the larger the extra update.
-    The momentum :math:`m` is a moving average of these extra updates. This average
-    starts at 0, and the argument `momentum` sets its decay rate :math:`\beta`. The
-    momentum :math:`m` is added to the mean change. Each exchange computes
+    :math:`1/n` if the changes of the :math:`n` workers are independent noise, and 1 if
+    they are equal. At each exchange, `dj.adaptive_momentum` measures :math:`\rho` with
+    `dj.measure_agreement`, and clips :math:`\rho` to :math:`[1/n, 1]`. It then computes
+    an extra update, which is larger if the agreement is lower. A moving average of
+    these extra updates, the momentum :math:`m`, is added to the mean change. The
+    momentum starts at 0, and the argument `momentum` sets its decay rate :math:`\beta`.
+    Each exchange computes
 
     .. math::
        m \leftarrow \beta m + (1 - \beta) \Bigl(\frac1\rho - 1\Bigr) \bar d_\perp,
@@ -77,11 +78,12 @@ def adaptive_momentum(
 
     Suppose that :math:`\phi = 1`, and that :math:`\rho` and :math:`\bar d_\perp` stay
     the same for many exchanges. The momentum then builds up, and the orthogonal part of
-    the returned update grows toward :math:`\bar d_\perp / \rho`. The growth is slow on
-    purpose, to avoid overshooting. Along some directions, the local steps may already
-    have reached the lowest loss. Applying the full factor :math:`1 / \rho` immediately
-    would carry the model past the minimum along those directions. If :math:`\rho` is
-    always 1, the momentum stays 0, and the result is just :math:`\bar d`.
+    the result grows from :math:`\bar d_\perp` toward :math:`\bar d_\perp / \rho`. The
+    growth is slow on purpose, to avoid overshooting. Along some directions, the local
+    steps may already have reached the lowest loss. Applying the full factor
+    :math:`1 / \rho` immediately would carry the model past the minimum along those
+    directions. If :math:`\rho` is always 1, the momentum stays 0, and the result is
+    just :math:`\bar d`.
 
     Pass this transformation to `dj.average_parameters` as that function's argument
     `exchange`, and leave its argument `outer` unset. Each worker stores the momentum,

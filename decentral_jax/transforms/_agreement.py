@@ -31,11 +31,11 @@ logger = logging.getLogger(__name__)
 class AgreementState(NamedTuple):
     """State of `measure_agreement`."""
 
-    # shape=(), at least float32: the agreement that was measured in the last exchange,
-    # or 0 before the first exchange
+    # shape=(), at least float32: how similar the workers' updates were in the last
+    # exchange, or 0 before the first exchange
     agreement: jax.Array
-    # shape=(), at least float32: the number that `dj.diagnostics` reports as
-    # "residual", or 0 before the first exchange
+    # shape=(), at least float32: how much compression has held back, relative to the
+    # workers' updates, or 0 before the first exchange
     residual: jax.Array
     # State of the transformation that you passed as `exchange`.
     inner: optax.OptState
@@ -60,11 +60,13 @@ def measure_agreement(
     Here :math:`e_i` is what worker :math:`i` has not sent yet because of compression.
     Two transformations keep track of :math:`e_i`: `dj.error_feedback` and
     `dj.error_reset`. If `exchange` contains one of them, `dj.measure_agreement` gets
-    :math:`e_i` from that transformation's state. Otherwise, the reported residual is 0.
-    The agreement and the residual are both 0 if all :math:`d_i` are 0. You can pass
-    `dj.measure_agreement(...)` to `dj.average_parameters` as that function's argument
-    `exchange`. If you then give each worker a weight, by passing `worker_weight` to
-    `update`, the means and sums in both formulas use these weights.
+    :math:`e_i` from that transformation's state. Without either of them, the residual
+    is 0. The agreement and the residual are both 0 if all :math:`d_i` are 0.
+
+    `dj.average_parameters` also has an argument `exchange`, which accepts
+    `dj.measure_agreement(...)`. You can then weight the workers, by passing
+    `worker_weight` to the `update` of `dj.average_parameters`. The means and sums in
+    both formulas above use these weights.
 
     The agreement is meaningful only if all workers get the same :math:`\bar d`. Some
     transformations that you can pass as `exchange` may return a different
@@ -167,7 +169,7 @@ def diagnostics(opt_state: optax.OptState) -> dict[str, jax.Array]:
     """Returns two numbers from the last exchange that help to judge a run's health.
 
     With `dj.send_less`, both numbers describe the workers' changes. A worker's change
-    is the sum of its local steps between two exchanges.
+    is how far its local steps have moved its model between two exchanges.
 
     - "agreement" says how similar the changes are. It is the squared norm of the
       averaged change, divided by the mean squared norm of the individual changes.

@@ -28,8 +28,8 @@ class ScaleByAmsgradState(NamedTuple):
     # Moving average v of the squared gradients. Shaped like the parameters, in at least
     # float32.
     square: optax.Updates
-    # Elementwise maximum of all values that `square` has had so far. Shaped like the
-    # parameters, in at least float32.
+    # Elementwise maximum of all values that the field `square` has had so far. Shaped
+    # like the parameters, in at least float32.
     largest: optax.Updates
 
 
@@ -173,7 +173,8 @@ def project(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Keeps parameters in an allowed set by projecting them after each update.
 
-    With the incoming update :math:`u` and the `projection` :math:`P`,
+    The function `projection`, or :math:`P`, maps parameters into that set. With the
+    incoming update :math:`u`, the parameters :math:`x` become
 
     .. math:: x \leftarrow P(x + u)
 

@@ -46,15 +46,15 @@ class AsynchronousState(NamedTuple):
     """State of `asynchronous`.
 
     All fields except `waits_for` are equal on all workers. A master holds the model,
-    and applies one worker's gradient per tick (one call of `update`). Below, x_j is the
-    master's model after j ticks. Normally, when a worker delivers a gradient, it gets
-    the master's new model, and computes its next gradient at that model. If the `trace`
-    of `dj.asynchronous` has artificial delays, the worker may get an older or a later
-    model instead. The fields `recent` and `waits_for` are needed only for such a trace.
+    and applies one worker's gradient per tick (one call of `update`). Normally, when a
+    worker delivers a gradient, it gets the master's new model, and computes its next
+    gradient at that model. Some traces, such as those from `dj.traces.uniform_delay`,
+    prescribe artificial delays. The worker may then get an older model, or wait for a
+    future one. The fields `recent` and `waits_for` are needed only for such traces.
     """
 
-    count: jax.typing.ArrayLike  # shape=(), dtype=int32: number k of ticks so far
-    # The master's model x_k. Shaped like the parameters, in at least float32.
+    count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of ticks so far
+    # The master's current model. Shaped like the parameters, in at least float32.
     master: optax.Params
     # State of the master's optimizer.
     inner: optax.OptState
@@ -63,11 +63,10 @@ class AsynchronousState(NamedTuple):
     # with one row per stored model. If there are D rows, the model after j ticks is in
     # row `j % D`. If no earlier models are needed, this field is `()`.
     recent: optax.Params
-    # shape=(), dtype=int32: index j of the model x_j that this worker will receive
-    # next, or -1 if it already has the model for its next gradient. With artificial
-    # delays, this worker's next gradient may need a model x_j that the master will
-    # compute only in a later tick. The worker keeps its parameters until the master
-    # reaches x_j.
+    # shape=(), dtype=int32: which model this worker is waiting for. The value j means
+    # the master's model after j ticks, and -1 means that the worker is not waiting.
+    # With artificial delays, the worker's next gradient may need a model that the
+    # master has not computed yet. The worker keeps its parameters while it waits.
     waits_for: jax.Array
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
@@ -102,17 +101,17 @@ def asynchronous(
 
     A worker's parameters are the iterate that it has last received from the master.
     Usually, the worker that has just delivered a gradient receives the newest iterate
-    :math:`x_{k+1}`, and the other workers keep their parameters. The staleness
-    :math:`\tau_k` is thus usually the number of gradients that other workers have
-    delivered since the previous delivery by worker :math:`w_k`. Some traces, such as
-    those from `dj.traces.uniform_delay`, have artificial delays instead: the staleness
-    does not depend on the worker's last delivery. With such a trace, `dj.asynchronous`
-    looks up the tick and the staleness of a worker's next delivery. These two numbers
-    determine which iterate the worker receives. For example, if a worker next delivers
-    in tick 10, with a staleness of 3, it receives :math:`x_7`. If the master is already
-    past :math:`x_7`, the worker gets a stored copy. If the master has not reached
-    :math:`x_7` yet, the worker keeps its parameters until then. To get the master's
-    model, call `dj.eval_params`.
+    :math:`x_{k+1}`, and the other workers keep their parameters. So if three other
+    gradients arrive between two deliveries of one worker, the second delivery has a
+    staleness of 3. To get the master's model, call `dj.eval_params`.
+
+    Some traces, such as those from `dj.traces.uniform_delay`, have artificial delays:
+    the staleness does not depend on when the worker last delivered. With such a trace,
+    each worker receives the iterate that the trace prescribes for its next gradient.
+    For example, if a worker next delivers in tick 10, with a staleness of 3, it
+    receives :math:`x_7`. If the master is already past :math:`x_7`, the worker gets a
+    stored copy. If the master has not reached :math:`x_7` yet, the worker keeps its
+    parameters until :math:`x_7` exists.
 
     `optimizer` is the master's optimizer, and receives the master's iterate as
     `params`. It also receives :math:`\tau_k` as the keyword argument `staleness`, which
@@ -277,8 +276,8 @@ def scale_by_staleness(
 
     `power` must be positive. Use this transformation as part of the optimizer that you
     pass to `dj.asynchronous` or `dj.engine.run`. Both functions supply the staleness.
-    In the chain, place this transformation after any momentum, so that it scales only
-    the step and not the stored momentum.
+    In an optax chain, place this transformation after any momentum, so that it scales
+    only the update and not the stored momentum.
 
     References:
       Zhang et al., "Staleness-aware Async-SGD for Distributed Deep Learning", IJCAI

@@ -115,8 +115,8 @@ class PeriodicAveragingState(NamedTuple):
     # "Memory" of `dj.average_parameters` says when the workers store z. If z is not
     # stored, this field is `()`.
     start: optax.Params
-    # States of the outer optimizer, one for each fragment of the model. Without a
-    # topology, they are equal on all workers.
+    # States of the outer optimizer, one for each part into which the argument
+    # `fragments` divides the model. Without a topology, all workers hold equal states.
     outer: tuple[optax.OptState, ...]
     # A tree that shows which parameters are averaged. It has the structure of the
     # parameters, with an empty placeholder in place of each array. If `optax.masked` or
@@ -128,14 +128,15 @@ class PeriodicAveragingState(NamedTuple):
 class ExchangeState(PeriodicAveragingState):
     """State of `average_parameters` if its argument `exchange` is given.
 
-    It has the fields of `PeriodicAveragingState`. The argument `fragments` divides the
-    model into parts, and the field `outer` has one entry per part. Each entry holds the
-    states of two transformations: the one that you passed as `exchange`, and the outer
-    optimizer. The state of `exchange` can differ between workers.
+    This class has the fields of `PeriodicAveragingState`. `dj.average_parameters`
+    divides the model into `fragments` parts, and the field `outer` has one entry per
+    part. Each entry holds the states of two transformations: the one that you passed as
+    `exchange`, and the outer optimizer. The state of `exchange` can differ between
+    workers.
     """
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
-        """Returns `params` unchanged, for `dj.eval_params` to average over workers."""
+        """Returns `params` unchanged. `dj.eval_params` averages them over workers."""
         return params
 
 
@@ -215,12 +216,12 @@ def average_parameters(
     Whether the worker recovers depends on `blend`, and on whether the worker stores the
     common model:
 
-    - If you set `blend`, the worker keeps a part of its huge parameters. The next two
-      cases assume that `blend` is 0.
+    - If `blend` is above 0, the worker's new parameters still contain that fraction of
+      the huge ones. The next two cases assume that `blend` is 0.
     - If you set `outer`, `delay`, or `wire_dtype`, the worker stores a copy of the
       common model. The next call of `update` can use this copy to correct the rounding
-      error. The correction runs only if that call gets the argument `active`, with
-      either value. So pass `active` in every step.
+      error. The correction runs only if that call gets the argument `active`, whether
+      True or False. So pass `active` in every step.
     - If `outer`, `delay`, and `wire_dtype` are all unset, the worker has no copy of the
       common model. The rounding error remains until the worker adopts the next average.
       To keep the error out of that average, pass `active=False` in the next exchange,
@@ -234,14 +235,14 @@ def average_parameters(
     Args:
       period: :math:`H`, the number of steps between two exchanges. With `fragments`,
         each part of the model is exchanged once every :math:`H` steps.
-      outer: Optax optimizer that updates the common model :math:`z`. Its schedules
-        count periods, not steps. It does not receive the keyword arguments that you
-        pass to `update`, because their values may differ between workers. If `outer` is
-        a schedule-free optimizer, it keeps a separate model for evaluation.
-        `dj.eval_params` can return that model only if you use neither `fragments` nor
-        `exchange`.
-      topology: Connected graph from `dj.topology`, or a schedule of graphs. Each period
-        uses the next graph of a schedule. The mixing matrices must be doubly stochastic
+      outer: Optax optimizer that updates the common model :math:`z`. A schedule in this
+        optimizer advances once per period, not once per step. The optimizer does not
+        receive the keyword arguments that you pass to `update`, because their values
+        may differ between workers. If `outer` is a schedule-free optimizer, it keeps a
+        separate model for evaluation. `dj.eval_params` can return that model only if
+        you use neither `fragments` nor `exchange`.
+      topology: Connected graph from `dj.topology`, or a schedule of graphs that are
+        used in turn, one per period. The mixing matrices must be doubly stochastic
         (rows and columns sum to 1). With None, an all-reduce averages over all workers.
       fragments: :math:`P`, the number of parts of the model that are exchanged in turn.
         Each array is split into rows along its first axis, and the rows are dealt out
@@ -249,23 +250,23 @@ def average_parameters(
         seventh row, and so on. The parts' exchanges are spread over the period. For
         example, with `period=12` and three parts, the workers adopt the result for part
         1 in step 4 of each period, for part 2 in step 8, and for part 3 in step 12. In
-        general, part :math:`p` has its turn in step :math:`\lfloor p H / P \rfloor`.
+        general, the step for part :math:`p` is :math:`\lfloor p H / P \rfloor`.
       delay: Number of local steps between sending the parameters and adopting the
         result of the exchange. It must be below `period // fragments`. Adopting the
-        result discards the progress of those steps, unless `blend` keeps a part of it.
-        The network transfer always finishes within the first step of the delay.
-        The transfer can thus overlap with the computation of only one step. The
+        result discards the progress made during the delay, unless `blend` keeps some of
+        that progress. The first step of the delay does not end until the network
+        transfer is complete, so only this step can compute during the transfer. The
         section "Overlap with the gradient" of :doc:`Topologies </topologies>` says
         which hardware and settings allow this overlap. A `delay` above 1 only postpones
         the use of the result, so that you can study how late results affect training.
       blend: Weight of the worker's own parameters when it adopts the result of an
-        exchange, in [0, 1]. The new parameters are `blend` times the worker's updated
-        parameters, plus `1 - blend` times the result.
+        exchange, in [0, 1]. The new parameters are `blend` times :math:`x_i + u_i`,
+        plus `1 - blend` times the result.
       exchange: Transformation that averages the workers' changes, for example with
-        compression, as `dj.error_feedback` does. Its input is the common model minus
-        the worker's updated parameters, and thus points uphill, like a gradient. The
-        transformation must return the same result on all workers. It cannot be combined
-        with `topology` or `wire_dtype`.
+        compression, as `dj.error_feedback` does. Its input is :math:`z - (x_i + u_i)`,
+        the common model minus the worker's model. This difference points uphill, like a
+        gradient. The transformation must return the same result on all workers. You
+        cannot combine `exchange` with `topology` or `wire_dtype`.
       wire_dtype: Dtype of the messages, such as "bfloat16". Without a `topology`, each
         worker rounds its change since the last exchange to this dtype. The mean of the
         changes is computed in at least float32, and is then rounded, too; see

@@ -46,11 +46,10 @@ class CompressedGossipState(NamedTuple):
     """State of `compressed_gossip`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
-    # This worker's public model: an approximation of its parameters, which the
-    # neighbors build from the worker's compressed messages. In each step, the worker
-    # sends the compressed difference between its parameters and `public`, and adds that
-    # compressed difference to `public`. Shaped like the parameters, in at least
-    # float32.
+    # This worker's public model: an approximation of its parameters, equal to the sum
+    # of the messages that it has sent. Each message is the compressed difference
+    # between the worker's parameters and its public model at that time. Shaped like the
+    # parameters, in at least float32.
     public: optax.Params
     # How far away the neighbors' public models are from this worker's, as a weighted
     # sum of differences: `sum_j W_ij (public_j - public_i)`, where i is this worker and
@@ -104,9 +103,9 @@ def compressed_gossip(
     smaller rate.
 
     Place this transformation last in a chain. Each worker sends at most
-    `topology.max_degree` compressed messages per step. It stores its public model and
-    the difference :math:`s_i - \hat x_i`. Both have the size of the parameters, and are
-    in at least float32.
+    `topology.max_degree` compressed messages per step. The worker stores its public
+    model and, in place of :math:`s_i`, the difference :math:`s_i - \hat x_i`. Both have
+    the size of the parameters, and are in at least float32.
 
     To mark a worker as missing, pass `active=False` to its `update`. The argument
     `active` requires a symmetric topology without negative weights. A missing worker
@@ -165,10 +164,10 @@ class CompressedTrackingState(NamedTuple):
     """
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
-    # Public copy of this worker's tracker: an approximation that the neighbors build
-    # from the worker's compressed messages. In each step, the worker sends the
-    # compressed difference between its tracker and `public`, and adds that compressed
-    # difference to `public`. Shaped like the parameters, in at least float32.
+    # Public copy of this worker's tracker: an approximation of the tracker, equal to
+    # the sum of the messages that the worker has sent. Each message is the compressed
+    # difference between the tracker and its public copy at that time. Shaped like the
+    # parameters, in at least float32.
     public: optax.Updates
     # How far away the neighbors' public copies are from this worker's, as a weighted
     # sum of differences: `sum_j W_ij (public_j - public_i)`, where i is this worker and
@@ -194,13 +193,15 @@ def compressed_tracking(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Estimates the mean gradient of all workers by gossip with compressed messages.
 
-    The estimate :math:`v_i` of worker :math:`i` is called its tracker, and replaces its
-    gradient, as in `dj.track_gradients`. The public copy :math:`\hat v_i` is an
-    approximation of the tracker, built from the messages that the worker has sent so
-    far. In each step, the worker sends the compressed difference between its tracker
-    and the public copy, as `dj.compressed_gossip` does for parameters. Let
-    :math:`g_{t,i}` be the worker's gradient in step :math:`t`. Before the first step,
-    the tracker, its public copy, and the previous gradient are 0. Each step computes
+    The estimate :math:`v_i` of worker :math:`i` is called its tracker. `update` returns
+    the tracker in place of the gradient, as in `dj.track_gradients`. The worker also
+    keeps a public copy :math:`\hat v_i`: an approximation of the tracker, built from
+    the messages that the worker has sent so far. In each step, the worker sends the
+    compressed difference between its tracker and the public copy, as
+    `dj.compressed_gossip` does for parameters. Let :math:`g_{t,i}` be the worker's
+    gradient in step :math:`t`. The tracker, its public copy, and :math:`g_{t-1,i}`
+    start at 0. With the compressor :math:`C` and the mixing matrix :math:`W`, each step
+    computes
 
     .. math::
        \hat v_i \leftarrow \hat v_i + C(v_{t-1,i} - \hat v_i), \qquad
@@ -208,16 +209,17 @@ def compressed_tracking(
        + g_{t,i} - g_{t-1,i}.
 
     Up to rounding, the trackers have the same sum as the gradients:
-    :math:`\sum_i v_{t,i} = \sum_i g_{t,i}`. The exchange does not depend on the current
-    gradient, so it can overlap with the backward pass.
+    :math:`\sum_i v_{t,i} = \sum_i g_{t,i}`. The message does not depend on the current
+    gradient, so it can be sent during the backward pass.
 
     :math:`\zeta` is `consensus_rate`. The arguments mean the same as in
-    `dj.compressed_gossip`. In a chain, place this transformation before the optimizer,
-    and `dj.compressed_gossip` last. Give the two transformations different values of
-    `seed`, so that their compressors draw different random numbers.
+    `dj.compressed_gossip`. Chain this transformation, then the optimizer, and finally
+    `dj.compressed_gossip`, which averages the parameters. Pass different values of
+    `seed` to `dj.compressed_tracking` and `dj.compressed_gossip`, so that their
+    compressors draw different random numbers.
 
-    For `dj.compressed_tracking` alone, each worker sends at most `topology.max_degree`
-    compressed messages per step. The worker stores four trees, each of the size of the
+    `dj.compressed_tracking` itself sends at most `topology.max_degree` compressed
+    messages per worker and step. Its state holds four pytrees, each of the size of the
     parameters and in at least float32.
 
     References:
