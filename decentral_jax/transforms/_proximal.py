@@ -17,7 +17,7 @@ class ProximalTermState(NamedTuple):
     """State of `proximal_term`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
-    # Copy z of this worker's parameters from the start of the period. Shaped like the
+    # Copy of this worker's parameters, taken anew every `period` steps. Shaped like the
     # parameters, in at least float32.
     start: optax.Params
 
@@ -25,10 +25,10 @@ class ProximalTermState(NamedTuple):
 def proximal_term(
     strength: float | jax.Array, *, period: int
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Pulls the parameters toward the values that they had at the start of the period.
+    r"""Pulls each worker's parameters toward an earlier copy of those parameters.
 
-    Every `period` steps, the worker stores a copy :math:`z` of its parameters
-    :math:`x_i`. In every step, it adds a term to its gradient :math:`g_i`:
+    Every `period` steps, worker :math:`i` stores a copy :math:`z` of its parameters
+    :math:`x_i`. In every step, the worker adds a term to its gradient :math:`g_i`:
 
     .. math::
        g_i \leftarrow g_i + \mu (x_i - z)
@@ -42,8 +42,8 @@ def proximal_term(
     :math:`z` limits this drift. An alternative is `dj.scaffold`, which corrects the
     direction of the local steps.
 
-    Place this transformation first in a chain, and pass `params` to `update`. It sends
-    nothing, and stores the copy :math:`z` in at least float32.
+    Place this transformation first in a chain, and pass `params` to `update`. The
+    transformation sends nothing, and stores the copy :math:`z` in at least float32.
 
     References:
       Li et al., "Federated Optimization in Heterogeneous Networks", MLSys 2020,

@@ -26,21 +26,23 @@ __all__ = ["PushSumState", "push_sum"]
 class PushSumState(NamedTuple):
     """State of `push_sum`."""
 
-    count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of rounds so far
-    # shape=(), at least float32: the number w by which this worker divides its model
-    # after each round of gossip, to get `params`
+    count: jax.typing.ArrayLike  # shape=(), dtype=int32: gossip rounds so far
+    # shape=(), at least float32: this worker's divisor. In each gossip round, the
+    # worker adds up fractions of several models, and divides the sum by `weight` to get
+    # its new parameters.
     weight: jax.Array
-    # A tree that shows which parameters are averaged. It has the structure of the
-    # parameters, with an empty placeholder in place of each array. If `optax.masked` or
-    # `optax.partition` excludes an array from the averaging, its placeholder is an
-    # `optax.MaskedNode`.
+    # A tree that shows which parameters the workers average. It has the structure of
+    # the parameters, with an empty placeholder in place of each array. If
+    # `optax.masked` or `optax.partition` excludes an array from the averaging, that
+    # array's placeholder is an `optax.MaskedNode`.
     covers: PyTree
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
-        """Returns `weight * params`, which `dj.eval_params` averages over the workers.
+        """Returns this worker's `params`, multiplied by the state's field `weight`.
 
-        In `dj.push_sum`, gossip can change the workers' mean of `params`, but it
-        preserves their mean of `weight * params`.
+        `dj.eval_params` averages this product over the workers, because gossip in
+        `dj.push_sum` preserves the mean of the product, but can change the mean of
+        `params`.
         """
         return weighted_model(params, self.weight)
 
@@ -52,13 +54,13 @@ def push_sum(
 
     Each worker sends a fraction of its model :math:`x`, such as :math:`x / 3`, to each
     of its neighbors, and keeps the remaining fraction. It then adds up what it has kept
-    and what it has received. The fractions that a worker keeps and receives need not
-    add up to 1. For example, a worker may keep 1/2 of its model and receive 1/3 of a
-    neighbor's model. To get an average of the two models, the worker must then divide
-    its result by 1/2 + 1/3 = 5/6. To find this divisor, each worker also has a number
-    :math:`w`, its weight. The weight starts at 1, and the workers send and add up the
-    same fractions of :math:`w` as of :math:`x`. Dividing by the weight gives the
-    rescaled model :math:`z = x / w`.
+    and what it has received. The fractions in this sum need not add up to 1. For
+    example, a worker may keep 1/2 of its model and receive 1/3 of a neighbor's model.
+    To get a weighted average of the two models, the worker must then divide the sum by
+    1/2 + 1/3 = 5/6. To find this divisor, each worker also has a number :math:`w`, its
+    weight. The weight starts at 1, and the workers send and add up the same fractions
+    of :math:`w` as of :math:`x`. Dividing by the weight gives the rescaled model
+    :math:`z = x / w`.
 
     Let :math:`P_t` be the mixing matrix of `topology` in step :math:`t`. Each of its
     columns must sum to 1. With the incoming update :math:`u`, each step computes

@@ -25,7 +25,7 @@ class QuasiGlobalState(NamedTuple):
     """State of `quasi_global_momentum`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
-    # This worker's momentum m_i. Shaped like the parameters, in at least float32.
+    # This worker's momentum. Shaped like the parameters, in at least float32.
     momentum: optax.Params
 
     schedules = ("count",)  # continues if the number of workers changes
@@ -45,10 +45,11 @@ def quasi_global_momentum(
 
     If the workers' data differ, momentum computed from each worker's own gradients
     differs between workers, too. This method, called quasi-global momentum, instead
-    computes the momentum :math:`m_i` from how far the model has moved in a whole step,
-    including the gossip round. That movement usually differs less between workers than
-    the gradient does. Each step computes the worker's new parameters :math:`x_i^+`, and
-    then updates the momentum:
+    computes the momentum from how far the model has moved in a whole step, including
+    the gossip round. That movement usually differs less between workers than the
+    gradient does. Worker :math:`i` has the parameters :math:`x_i`, the gradient
+    :math:`g_i`, and the momentum :math:`m_i`. With the mixing matrix :math:`W`, each
+    step computes the new parameters :math:`x_i^+`, and then updates the momentum:
 
     .. math::
        x_i^+ = \sum_j W_{ij} \bigl(x_j - \gamma (\beta m_j + g_j)\bigr), \qquad
@@ -63,8 +64,8 @@ def quasi_global_momentum(
 
     This transformation is a complete optimizer, so do not chain it with another
     optimizer. Use it alone, or after transformations of gradients, such as clipping.
-    `topology` gives the mixing matrix :math:`W`, and must be doubly stochastic (rows
-    and columns sum to 1). The topology may cycle through several graphs, one per step.
+    `topology` gives the matrix :math:`W`, whose rows and columns must each sum to 1
+    (doubly stochastic). The topology may cycle through several graphs, one per step.
     `wire_dtype` is the dtype to which messages are rounded; see `dj.mix`.
 
     With float32 parameters, a worker sends one copy of the parameters per step to each

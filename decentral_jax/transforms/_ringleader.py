@@ -20,10 +20,10 @@ __all__ = ["RingleaderState", "ringleader"]
 class RingleaderState(NamedTuple):
     """State of `ringleader`, which stores mean gradients as flat vectors.
 
-    `dj.ringleader` collects the workers' gradients in rounds. Some workers can already
-    be in the next round while others finish the current one. The arrays `counts`,
-    `means`, and `total` therefore have two rows: row 0 for even rounds, and row 1 for
-    odd rounds.
+    `dj.ringleader` collects gradients in rounds, each of which needs a gradient from
+    every worker. Some workers can already send gradients for the next round while
+    others finish the current one. The arrays `counts`, `means`, and `total` therefore
+    have two rows: row 0 for even rounds, and row 1 for odd rounds.
     """
 
     wants_worker = True  # from the master
@@ -47,7 +47,7 @@ class RingleaderState(NamedTuple):
     def served_workers(self) -> int:
         """The number of workers that you passed to `dj.ringleader`.
 
-        The run must have this many workers.
+        Training must run with exactly this many workers.
         """
         return self.rows.shape[-1]
 
@@ -64,7 +64,7 @@ def ringleader(
     each of which needs a gradient from every worker. Suppose that worker :math:`i` has
     sent :math:`b_i` gradients :math:`g_i^1, g_i^2, \dots` so far in the round. To take
     a step from its model :math:`x_k`, the master first computes a separate mean
-    gradient for each worker. It then averages these means over the workers:
+    gradient for each worker. It then averages these means over the :math:`n` workers:
 
     .. math::
        x_{k+1} = x_k + \operatorname{optimizer}(\bar g), \qquad
@@ -85,10 +85,10 @@ def ringleader(
     size of a gradient.
 
     This wrapper assumes that a worker gets the master's newest model whenever it starts
-    a new gradient. `dj.asynchronous` replays a trace: a list that says which worker
-    computes each gradient, and at which version of the model. Some traces, such as
-    those from `dj.traces.uniform_delay`, do not always give the worker the newest
-    model. Do not use such traces with this wrapper.
+    to compute a gradient. With `dj.asynchronous`, the model that a worker gets is set
+    by a trace: a list that gives the worker and the model version for each gradient.
+    Some traces, such as those from `dj.traces.uniform_delay`, do not always give the
+    worker the newest model. Do not use such traces with this wrapper.
 
     References:
       Maranjyan & Richtárik, "Ringleader ASGD: The First Asynchronous SGD with Optimal

@@ -17,10 +17,10 @@ __all__ = ["RingmasterState", "ringmaster"]
 class RingmasterState(NamedTuple):
     """State of `ringmaster`."""
 
-    # shape=(R,), dtype=int32: one counter for each of the last R gradients that the
-    # master has applied, where R is `threshold`. A gradient's counter is 1 right after
-    # that gradient arrives. The counter grows by 1 whenever another gradient arrives,
-    # even an ignored one. Entries that are not used yet hold the largest int32.
+    # shape=(threshold,), dtype=int32: the age of each of the last `threshold` gradients
+    # that were applied to the model. A gradient's age is 1 right after that gradient
+    # arrives. The age grows by 1 whenever another gradient arrives, even one that is
+    # ignored as too old. Entries that are not used yet hold the largest int32.
     ages: jax.Array
     # State of the wrapped optimizer.
     inner: optax.OptState
@@ -45,13 +45,13 @@ def ringmaster(
     If :math:`\delta \ge R`, the master's parameters and the state of `optimizer` do not
     change.
 
-    Pass the result of `dj.ringmaster` to `dj.asynchronous` or `dj.engine.run`. These
-    functions count every gradient that arrives, even an ignored one. For example,
-    ignored gradients count toward the `num_gradients` of `dj.engine.run`. They also
-    count toward the staleness that a `dj.traces.Trace` records for each gradient. This
-    staleness can therefore exceed the delay :math:`\delta`, which counts only applied
-    gradients. `optimizer.update` receives the delay :math:`\delta`, not the recorded
-    staleness, as its keyword argument `staleness`.
+    Pass the result of `dj.ringmaster` to `dj.asynchronous` or `dj.engine.run`. Ignored
+    gradients count toward the `num_gradients` of `dj.engine.run`. Both functions also
+    include ignored gradients in a gradient's staleness, as recorded in a
+    `dj.traces.Trace`. The staleness is the number of other gradients that have arrived
+    since the worker got its version of the model. It can exceed the delay
+    :math:`\delta`, which includes only applied gradients. In its keyword argument
+    `staleness`, `optimizer.update` receives :math:`\delta`, not the recorded staleness.
 
     References:
       Maranjyan, Tyurin & Richtárik, "Ringmaster ASGD: The First Asynchronous SGD with

@@ -25,7 +25,7 @@ __all__ = ["clipped_gossip", "trimmed_gossip"]
 def clipped_gossip(
     topology: AnyTopology, *, radius: float | jax.Array, axis_name: AxisName = "workers"
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Gossips parameters, and limits how much each neighbor can change a model.
+    r"""Gossips parameters, and limits how far each neighbor can move a worker's model.
 
     Worker :math:`i` adds the incoming update :math:`u_i` to its parameters :math:`x_i`,
     which gives the updated model :math:`y_i = x_i + u_i`. With the mixing matrix
@@ -102,9 +102,9 @@ def trimmed_gossip(
     Worker :math:`i` adds the incoming update :math:`u_i` to its parameters :math:`x_i`,
     which gives the updated model :math:`y_i = x_i + u_i`. The worker receives the
     updated models :math:`y_j` of its :math:`d` neighbors, which give it :math:`d`
-    values for each entry of the parameters. Let :math:`b` be `trim`. The worker sorts
-    these values, drops the :math:`b` largest and the :math:`b` smallest, and averages
-    the rest with its own value:
+    values for each entry of the parameters. Let :math:`b` be `trim`. For each entry,
+    the worker sorts the :math:`d` values, drops the :math:`b` largest and the :math:`b`
+    smallest, and averages the rest with its own value:
 
     .. math::
        x_i \leftarrow \frac{1}{d - 2b + 1} \Bigl(y_i + \sum_{j \in S_i} y_j\Bigr) ,

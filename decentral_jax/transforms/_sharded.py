@@ -53,28 +53,27 @@ def sharded(
 
     Some optimizers, such as LAMB, Adafactor, and Muon, compute a norm, mean, or matrix
     product of an array. Each device computes that quantity from only its own part of
-    the array, so the results can change. The results of most compressors can change,
-    too. For example, `top_k` selects the largest entries of each part, and `sign` and
-    `quantize` scale each part separately. The results of `dj.clipped_gossip` can also
-    change. It clips the difference between a worker's model and each neighbor's model
-    to a norm of at most `radius`. Inside `dj.sharded`, this limit applies to each
-    device's part of the model, not to the whole model.
+    the array, so the results can differ from those with one device per worker. The
+    results of most compressors can differ, too. For example, `top_k` selects the
+    largest entries of each part, and `sign` and `quantize` scale each part separately.
+    `dj.clipped_gossip` is also affected. It clips the difference between a worker's
+    model and each neighbor's model to a norm of at most `radius`. Inside `dj.sharded`,
+    this limit applies to each device's part of the model, not to the whole model.
 
     A transformation that needs a worker's whole gradient must come before this wrapper,
     as in `optax.chain(optax.clip_by_global_norm(1.0), dj.sharded(...))`. If
     `optax.clip_by_global_norm` were inside the wrapper, each device would clip by a
-    different norm. `dj.storm` must also come before the wrapper, because it evaluates a
-    second gradient at the previous step's parameters, and needs the whole arrays. The
-    same holds for transformations such as `dj.d_grab`, which choose the order of the
-    training examples from whole gradients. Do not wrap an optimizer that skips updates,
-    such as `optax.apply_if_finite`, because one device could skip while another does
-    not.
+    different norm. `dj.storm` must also come before the wrapper, because it needs the
+    whole parameters to evaluate an extra gradient. Transformations that use whole
+    gradients to order the training examples, such as `dj.d_grab`, must come before the
+    wrapper, too. Do not wrap an optimizer that skips updates, such as
+    `optax.apply_if_finite`, because one device could skip while another does not.
 
     `dj.sharded` normally raises an error if its optimizer contains
     `optax.clip_by_global_norm`. It cannot detect this mistake if the clipping covers
     only one array, or is inside `optax.flatten`. The devices then silently clip by
-    different norms. If an array is not split, each device holds a copy of it, and the
-    unequal clipping makes these copies differ.
+    different norms. Such clipping also harms any unsplit array that it covers: each
+    device holds a copy of that array, and the copies stop being equal.
 
     Raises:
       ValueError: If `dj.Workers` was created without `inner`, or if `specs` does not

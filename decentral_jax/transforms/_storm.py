@@ -59,8 +59,8 @@ def storm(weight: optax.ScalarOrSchedule) -> optax.GradientTransformationExtraAr
 
     - For GT-HSGD, pass `order="adapt_then_combine"` to `dj.dsgt`. The chain matches
       GT-HSGD except in the first step. In that step, `dj.dsgt` starts each worker's
-      tracker at the worker's own :math:`v_0`. GT-HSGD instead first averages
-      :math:`v_0` with the neighbors' values.
+      tracker at the worker's own first estimate :math:`v_0`. In GT-HSGD, the worker
+      first averages this estimate with those of its neighbors.
     - For GT-SARAH, pass a `weight` function that returns 1 at regular intervals, and 0
       otherwise. In the steps in which it returns 1, use each worker's whole data set as
       the batch.

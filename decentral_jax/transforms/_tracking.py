@@ -41,9 +41,9 @@ When = Literal["every_step", "phase_end"]
 class TrackGradientsState(NamedTuple):
     """State of `track_gradients`."""
 
-    count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of rounds so far
-    # This worker's tracker after the last step. Shaped like the parameters, in at least
-    # float32.
+    count: jax.typing.ArrayLike  # shape=(), dtype=int32: gossip rounds so far
+    # This worker's estimate of the mean gradient of all workers, after the last step.
+    # Shaped like the parameters, in at least float32.
     tracker: optax.Updates
     # This worker's gradient of the last step. Shaped like the parameters, in at least
     # float32.
@@ -69,12 +69,12 @@ def track_gradients(
     - "combine_then_adapt": :math:`y_t = W y_{t-1} + g_t - g_{t-1}`.
     - "adapt_then_combine": :math:`y_t = W (y_{t-1} + g_t - g_{t-1})`.
 
-    With either rule, the trackers of all workers have the same sum as their gradients,
-    up to rounding: :math:`\sum_i y_{t,i} = \sum_i g_{t,i}`.
+    With either rule, the sum of all workers' trackers equals the sum of all workers'
+    gradients, up to rounding: :math:`\sum_i y_{t,i} = \sum_i g_{t,i}`.
 
     In a chain, place this transformation before the optimizer, and `dj.gossip` last.
     `topology` must be connected and doubly stochastic (the rows and columns of
-    :math:`W` sum to 1). It may be a schedule of graphs that change from step to step.
+    :math:`W` sum to 1). The topology may cycle through several graphs, one per step.
     `wire_dtype` is the dtype to which messages are rounded. A worker that passes
     `active=False` to `update` does not average with its neighbors. See `dj.mix` for
     details of `wire_dtype` and `active`. In each step, a worker sends its tracker to at
@@ -145,7 +145,8 @@ def track_gradients(
 class AcceleratedTrackingState(NamedTuple):
     """State of `accelerated_tracking`.
 
-    A phase consists of `rounds` calls of `update`, and ends with one optimizer step.
+    Training proceeds in phases, each of which ends with one optimizer step. The
+    argument `rounds` sets the number of `update` calls and of gossip rounds per phase.
     """
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of `update` calls
@@ -155,15 +156,16 @@ class AcceleratedTrackingState(NamedTuple):
     # This worker's mean gradient in the previous phase. Shaped like the parameters, in
     # at least float32.
     previous: optax.Updates
-    # This worker's tracker, including the effect of this phase's gossip rounds so far.
-    # Shaped like the parameters, in at least float32.
+    # This worker's estimate of the mean gradient of all workers, after the gossip
+    # rounds so far. Shaped like the parameters, in at least float32.
     tracker: optax.Updates
-    # How far this phase's gossip rounds have moved the model so far. This movement is
-    # added to `params` only at the end of the phase. With `when="phase_end"`, this
+    # The change in the parameters that this phase's gossip rounds have computed so far.
+    # The change is applied only at the end of the phase. With `when="phase_end"`, this
     # field is None.
     now: PyTree
-    # Values of the fields `now` and `tracker` before the last gossip round. Accelerated
-    # gossip needs them for its momentum. With `when="phase_end"`, this field is None.
+    # Values of the fields `now` and `tracker` before the last gossip round. The next
+    # round computes a momentum term from these values. With `when="phase_end"`, this
+    # field is None.
     before: PyTree
     # State of the wrapped optimizer.
     inner: optax.OptState
@@ -180,14 +182,15 @@ def accelerated_tracking(
     wire_dtype: jax.typing.DTypeLike | None = None,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Tracks the mean gradient, with several gossip rounds per optimizer step.
+    r"""Estimates the mean gradient, with several gossip rounds per optimizer step.
 
     This method is called DeTAG. As in `dj.track_gradients`, each worker has a tracker
     :math:`y`, its estimate of the mean gradient of all workers. Training proceeds in
-    phases of :math:`R` iterations, where :math:`R` is `rounds`, and an iteration is one
-    call of `update`. In phase :math:`k`, the parameters :math:`x_k` stay fixed until
-    the last iteration. Let :math:`g(x_k; \xi_r)` be the worker's gradient on the batch
-    :math:`\xi_r` of iteration :math:`r`. A phase computes
+    phases, with one optimizer step per phase. A phase has :math:`R` iterations (calls
+    of `update`), where :math:`R` is the argument `rounds`. In phase :math:`k`, the
+    parameters :math:`x_k` stay fixed until the last iteration. Let
+    :math:`g(x_k; \xi_r)` be the worker's gradient on the batch :math:`\xi_r` of
+    iteration :math:`r`. A phase computes
 
     .. math::
        \bar g_k &= \tfrac1R \textstyle\sum_r g(x_k; \xi_r) \\
@@ -202,7 +205,7 @@ def accelerated_tracking(
     :math:`\tilde y` as its gradient. For SGD with the learning rate :math:`\gamma`,
     :math:`\mathrm{inner}(y) = -\gamma y`. The term :math:`\bar g_k` is the mean of one
     worker's own gradients in phase :math:`k`. After every phase, the sum of all
-    workers' trackers equals the sum of these means, up to rounding:
+    workers' trackers equals the sum of all workers' :math:`\bar g_k`, up to rounding:
     :math:`\sum_i y_{k+1,i} = \sum_i \bar g_{k,i}`.
 
     `topology` must be static (one fixed graph), connected, symmetric, and doubly
@@ -210,20 +213,21 @@ def accelerated_tracking(
     matrix must not have the eigenvalue -1, because gossip with such a matrix oscillates
     forever. The optimizer takes one step per phase, so its schedules count phases.
 
-    `when` chooses in which iterations the gossip rounds take place:
+    The argument `when` chooses the iterations in which the gossip rounds take place:
 
     - With "every_step", each iteration performs one round, which can overlap with the
       computation of the gradient.
     - With "phase_end", the last iteration of a phase performs all rounds. This option
       saves memory: the state holds three fewer trees, each of the size of the
-      parameters. If no worker passes `active=False` (see below), both options give the
-      same result up to rounding.
+      parameters.
 
-    `wire_dtype` is the dtype to which messages are rounded. A worker that passes
-    `active=False` to `update` does not average with its neighbors. See `dj.mix` for
-    details of `wire_dtype` and `active`. With "every_step", `active` applies to the
-    round of the current iteration. With "phase_end", only its value in the last
-    iteration of a phase matters. With float32 parameters, a worker sends up to about
+    A worker that passes `active=False` to `update` does not average with its neighbors.
+    With "every_step", `active` applies to the round of the current iteration. With
+    "phase_end", `active` matters only in the last iteration of a phase. If all workers
+    are always active, both values of `when` give the same result up to rounding.
+
+    `wire_dtype` is the dtype to which messages are rounded. See `dj.mix` for details of
+    `wire_dtype` and `active`. With float32 parameters, a worker sends up to about
     `2 * topology.max_degree` times the size of its parameters in each round.
 
     References:

@@ -61,25 +61,25 @@ class Workers:
       further devices stay unused.
     - With fewer devices than workers, each device runs the same number of workers in a
       `jax.vmap`. This is called *folding*. A single device can run all workers.
-    - If you pass the argument `inner`, the devices are divided into blocks, and each
-      worker runs on a whole block. Each worker gets its own block if there are enough
-      blocks. Otherwise, several workers share a block.
+    - With the argument `inner`, each worker runs on a block of several devices. If
+      there are enough devices, each worker has its own block. Otherwise, several
+      workers share a block.
 
     Args:
       shape: The number of workers. The default is one worker per device, or one per
         block of devices if you pass `inner`. To arrange the workers in groups, pass a
         mapping from axis names to sizes, with the outermost axis first. For example,
         `{"hub": 4, "worker": 2}` means four groups of two workers, and arrays then have
-        two leading worker axes. If there are fewer devices than workers, the outermost
-        axis is split over the devices first, so that each device runs whole groups
-        where possible. If this example runs on four devices, each device runs one
-        group. If the groups cannot be divided evenly among the devices, a group can
-        span several devices. With `{"hub": 2, "worker": 4}` on four devices, each
-        device runs half a group. You can also pass a `jax.sharding.Mesh`. `axis_name`
-        then says which axes of the mesh are worker axes. If the mesh has other axes,
-        each worker uses all the devices along those axes. With a mesh, leave out
-        `devices`, `topology`, and `inner`.
-      devices: The devices to choose from. The default is `jax.devices()`.
+        two leading worker axes. If there are fewer devices than workers, each device
+        runs whole groups where possible, because the outermost axis is split first. For
+        example, with four groups on four devices, each device runs one group. If the
+        groups cannot be divided evenly among the devices, a group can span several
+        devices. With `{"hub": 2, "worker": 4}` on four devices, each device runs half a
+        group. You can also pass a `jax.sharding.Mesh` as `shape`. `axis_name` then says
+        which axes of the mesh are worker axes. If the mesh has other axes, each worker
+        uses all the devices along those axes. With a mesh, leave out `devices`,
+        `topology`, and `inner`.
+      devices: The devices that the workers may use. The default is `jax.devices()`.
       axis_name: Name of the worker axis, if `shape` is a number or a mesh. With a mesh,
         it can also be a tuple of names, with the outermost axis first.
       topology: The graph along which the workers will exchange messages, from
@@ -104,7 +104,8 @@ class Workers:
 
     Attributes:
       axis_name: Name of the worker axis, to pass to algorithms and transformations. It
-        is a tuple of names if `shape` is a mapping, or if you passed a tuple.
+        is a tuple of names if you passed a mapping as `shape`, or a tuple as
+        `axis_name`.
       num_workers: Number of workers.
       num_devices: Number of devices in use.
       sizes: Mapping from the names of the worker axes to their sizes.
@@ -112,9 +113,9 @@ class Workers:
         to their sizes.
       mesh: Mesh of the devices in use. Pass it to `jax.set_mesh` while you create a
         model with sharding annotations.
-      sharding: Sharding for arrays with leading worker axes. It puts each worker's part
-        on that worker's device. If a worker has several devices, each of these devices
-        holds that worker's whole part.
+      sharding: Sharding for arrays with leading worker axes. It puts each worker's
+        slice of an array on that worker's device. If a worker has several devices, each
+        of them holds a full copy of the slice.
       replicated: Sharding for arrays that every device holds in full.
 
     Raises:
@@ -125,9 +126,9 @@ class Workers:
       ValueError: If the worker axes, the inner axes, or the topology differ between the
         processes of the job. This is not checked if you pass `devices` or a mesh.
       RuntimeError: If this process is one of several in a job, but you have not called
-        `dj.initialize`. `Workers` can detect this mistake in jobs that Open MPI or
-        `python -m decentral_jax.launch --processes N` has started. The check is skipped
-        if you pass `devices` or a mesh.
+        `dj.initialize`. `Workers` can detect this mistake in jobs started by Open MPI
+        or by `python -m decentral_jax.launch --processes N`. The check is skipped if
+        you pass `devices` or a mesh.
       TimeoutError: If another process does not create its workers within the timeout of
         `dj.initialize`. If you pass `devices` or a mesh, `Workers` does not wait for
         the other processes.
@@ -224,8 +225,8 @@ class Workers:
             `jax.sharding.PartitionSpec` per array or subtree, or a function that takes
             an array and returns its spec. The specs describe one worker's array,
             without the worker axes. If `specs` is None, an array that is already split
-            over the mesh axes named in `inner` stays split in the same way. Any other
-            array is copied in full to each of the worker's devices.
+            over the mesh axes named in `inner` stays split in the same way, and any
+            other array is copied in full to each of the worker's devices.
 
         Returns:
           The same tree with leading worker axes, on the workers' devices.
@@ -257,7 +258,7 @@ class Workers:
 
     @property
     def compiler_options(self) -> dict[str, Any]:
-        """The XLA options that `spmd` uses by default on these devices.
+        """A dictionary of the XLA options that `Workers.spmd` uses by default.
 
         On TPU, the dictionary has one option, which increases XLA's limit on the number
         of simultaneous messages between workers. On other platforms, the dictionary is
@@ -279,11 +280,11 @@ class Workers:
 
     @property
     def local(self) -> np.ndarray:
-        """The indices of the workers that run in this process.
+        """An array with the indices of the workers that run in this process.
 
-        The array has one dimension per worker axis. In a job with a single process, it
-        holds the indices of all workers. For `Workers({"hub": 2, "worker": 2})`, these
-        indices are `[[0, 1], [2, 3]]`.
+        In a job with a single process, the array holds the indices of all workers, such
+        as `[0, 1, 2, 3]` for `Workers(4)`. The array has one dimension per worker axis,
+        so `Workers({"hub": 2, "worker": 2})` gives `[[0, 1], [2, 3]]`.
         """
         numbers = np.arange(self.num_workers).reshape(self.shape)
         found = self.sharding.addressable_devices_indices_map(self.shape).values()
@@ -311,7 +312,7 @@ class Workers:
         """Puts each worker's part of the given arrays on that worker's devices.
 
         Args:
-          tree: A pytree of arrays whose leading axes are the worker axes. For eight
+          tree: A pytree of arrays whose leading axes index the workers. For eight
             workers, a batch has the shape `[8, per_worker_batch, ...]`.
           local: With False, each process passes the data of all workers. With True,
             each process passes only the data of its own workers, which `Workers.local`
@@ -328,7 +329,7 @@ class Workers:
         return parts_of(tree, self._layout, specs, shape if local else None)
 
     def gather(self, tree: PyTree) -> PyTree:
-        """Returns the values of all workers as NumPy arrays.
+        """Collects all workers' parts of a tree, and returns them as NumPy arrays.
 
         If the workers span several processes, all processes must call this method, and
         each one gets the values of all workers.
@@ -367,13 +368,13 @@ class Workers:
           params: The parameters of all workers, or the nnx model that the
             `nnx.Optimizer` updates. Leave it out if you pass a train state.
           split: Whether to leave the returned model on the workers' devices, instead of
-            collecting it on one device. With True, the model is on `Workers.mesh`. If a
-            worker's model is split over several devices, the result stays split in the
-            same way. With False, each process gets the whole model on one of its
-            devices. The default is True if the mesh has axes of the type
-            `jax.sharding.AxisType.Explicit`. It is also True if each worker has several
-            devices (see `inner` and `shape` in `Workers`), provided that all workers
-            run in this process. In all other cases, the default is False.
+            collecting it on one device. With True, the result stays on the devices of
+            `Workers.mesh`. If a worker's model is split over several devices, the
+            result is then split in the same way. With False, each process gets the
+            whole model on one of its devices. The default is True if the mesh has axes
+            of the type `jax.sharding.AxisType.Explicit`. The default is also True if
+            all workers run in this process and each has several devices, as with
+            `Workers(inner=...)`. In all other cases, the default is False.
 
         Returns:
           One model, with the type and structure of `params`, but without the worker
@@ -410,8 +411,8 @@ class Workers:
         decide whether a collective runs.
 
         A step counter may decide whether a collective runs, but only if it advances
-        equally on all workers. For example, `fn` must not skip the increment when the
-        worker's own gradient is NaN, because the workers' counters could then differ.
+        equally on all workers. For example, `fn` must advance the counter even when the
+        worker's own gradient is NaN, or the workers' counters could differ.
         `spmd` assumes, without checking, that every integer or Boolean scalar in the
         arguments of `fn` is equal on all workers, as a step counter is. `spmd`
         therefore raises no error if such a scalar decides whether a collective runs.
@@ -438,12 +439,12 @@ class Workers:
         - If `fn` updates no optimizer, your nnx metrics are updated in place, unless
           `fn` returns them. Nothing else is written back.
 
-        Returning `nnx.state(optimizer)` counts as returning the optimizer. To tell
-        whether `fn` has returned the model, `spmd` only counts the `nnx.Param`
-        variables in the result. Gradients contain such variables too, so `spmd` can
-        mistake them for the model. If `fn` returns the gradients and the optimizer but
-        not the model, pass `in_place=True`. Without that option, the update of your
-        model can be lost.
+        Returning `nnx.state(optimizer)` counts as returning the optimizer. `spmd`
+        assumes that `fn` has returned the model if the result holds at least as many
+        `nnx.Param` variables as `fn` has changed. Gradients contain such variables too,
+        so `spmd` can mistake gradients for the model. If `fn` returns the gradients and
+        the optimizer but not the model, pass `in_place=True`. Without that option, the
+        update of your model can be lost.
 
         With `in_place=None`, changes to *shared arguments* (those that you name in
         `shared_argnames`) are never written back.
@@ -462,22 +463,23 @@ class Workers:
         is a top-level function of this library, such as `dj.eval_params`, you may call
         `spmd` repeatedly: the compiled program is reused.
 
-        If each worker has several devices, XLA may return the training state with a
-        different sharding, which forces the next call to compile again. To prevent
-        this, `spmd` gives each result of `fn` the sharding of a matching argument. For
-        example, if `fn` returns `(params, loss)`, the new `params` are sharded like the
-        old ones. An argument matches if it has the same structure, shapes, and dtypes
-        as the result, and is not named in `shared_argnames`. If several arguments
-        match, `spmd` uses the first of them. Return several results in a tuple or list,
-        because `spmd` treats a returned dictionary as one result. If the mesh has
-        Explicit axes, `spmd` does not set the shardings of results in this way.
+        If each worker has several devices, XLA may shard the new training state
+        differently from the old one, which forces the next call to compile again. To
+        prevent this, `spmd` gives each result of `fn` the sharding of a matching
+        argument. For example, if `fn` returns `(params, loss)`, the new `params` are
+        sharded like the old ones. An argument matches if it has the same structure,
+        shapes, and dtypes as the result, and is not named in `shared_argnames`. If
+        several arguments match, `spmd` uses the first of them. Return several results
+        in a tuple or list, because `spmd` matches a returned dictionary only as a
+        whole. `spmd` skips this matching if `Workers.mesh` has axes of the type
+        `jax.sharding.AxisType.Explicit`.
 
         Args:
           fn: A function that takes and returns one worker's pytrees. It communicates
             with other workers through functions such as `dj.average`, or through the
             `update` of an algorithm.
           donate_argnums: Positions of arguments whose memory may be reused for the
-            results, as in `jax.jit`. Use it for the training state.
+            results, as in `jax.jit`. List the arguments that hold the training state.
           in_place: Whether the changes that `fn` makes to nnx arguments are written
             back to your objects. True writes back all changes, and False writes back
             none. With None, the result depends on what `fn` updates and returns, as the
@@ -512,10 +514,10 @@ class Workers:
             only those branches. Each program is compiled when it is first needed. For
             the same shapes, dtypes, and static arguments, at most 32 such programs are
             compiled. Any further kinds of steps run a general program that keeps the
-            conditionals. When `spmd` has no copy of a counter yet, for example after
-            you restore a checkpoint, it waits for the devices to compute the counter,
-            and reads the value from them. Even with `specialize=True`, a conditional is
-            not removed if its condition depends on data or differs between workers.
+            conditionals. When the host has no copy of a counter yet, for example after
+            you restore a checkpoint, `spmd` reads the counter from the devices, and has
+            to wait for that value. Even with `specialize=True`, a conditional is not
+            removed if its condition depends on data or differs between workers.
             `specialize` has no effect if you call the returned function inside another
             `jax.jit`.
           compiler_options: XLA options, as in `jax.jit`. The default is
@@ -533,8 +535,9 @@ class Workers:
         Raises:
           ValueError: The returned function raises this error if a worker's own data
             decides whether a collective runs, or if a batch cannot be divided evenly
-            among the workers. It also raises this error if the traced step differs
-            between the processes of the job.
+            among the workers. It also raises this error if `fn` compiles to different
+            programs in different processes, for example because their topologies
+            differ.
           ValueError: If you pass `in_place=True`, and one nnx variable occurs twice in
             the arguments.
           ValueError: If you pass `in_place=True`, and `fn` uses a worker's own data to
@@ -542,8 +545,8 @@ class Workers:
             between the workers.
           TimeoutError: If the returned function is about to compile a program, and
             another process does not reach the same call within the timeout of
-            `dj.initialize`. If the timeout expires in a call that needs no compilation,
-            the job ends without an exception that you could catch.
+            `dj.initialize`. If the same timeout expires in a call that needs no
+            compilation, you get no exception to catch: the whole job ends.
 
         Example:
           >>> import decentral_jax as dj, jax.numpy as jnp
