@@ -33,8 +33,8 @@ class DriftCorrectionState(NamedTuple):
     """State of `drift_correction`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
-    # This worker's correction c_i. The corrections of all workers sum to 0, up to
-    # rounding. Shaped like the parameters, in at least float32.
+    # Correction that this worker subtracts from each gradient. The corrections of all
+    # workers sum to 0, up to rounding. Shaped like the parameters, in at least float32.
     correction: optax.Updates
     # Sum of the corrected gradients since the last exchange. Shaped like the
     # parameters, in at least float32.
@@ -55,10 +55,11 @@ def drift_correction(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Corrects each worker's gradients for the bias of its own data.
 
-    If the workers' data differ, local steps drift: each model moves toward the optimum
-    of its own worker's data. This transformation subtracts a correction :math:`c_i`
-    from the gradient, and returns :math:`g_i - c_i`. Let :math:`h_i` be the mean of
-    this worker's corrected gradients since the last exchange. Every `period` steps, the
+    If the workers' data differ, their models drift apart between exchanges: each model
+    moves toward the optimum of its own worker's data. To counter this drift, worker
+    :math:`i` subtracts a correction :math:`c_i` from its gradient :math:`g_i`. This
+    transformation returns :math:`g_i - c_i`. Let :math:`h_i` be the mean of the
+    worker's corrected gradients since the last exchange. Every `period` steps, the
     workers exchange :math:`h_i` in compressed form, and update their corrections:
 
     .. math::
@@ -90,8 +91,8 @@ def drift_correction(
       compressor: Compressor :math:`C`, from `dj.compression`. It compresses each
         worker's corrected gradients, averaged over the steps of a period.
       period: Number of steps between two exchanges.
-      strength: Factor :math:`\kappa`, in [0, 1], that scales the correction at each
-        exchange. 0 means no correction, and 1 means the full correction.
+      strength: Factor :math:`\kappa`, in [0, 1], by which each exchange multiplies the
+        updated correction. 0 means no correction, and 1 means the full correction.
       seed: Seed for the compressor's random numbers.
       axis_name: Name of the worker axis.
 

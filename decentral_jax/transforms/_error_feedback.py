@@ -54,39 +54,41 @@ SMALL_DETACH = 0.1
 class ResidualState(NamedTuple):
     """State of `error_feedback` with its default arguments.
 
-    With the defaults of `detach`, `period`, and `evaluate`, every worker's parameters
-    are the shared model, so the state needs no separate copy of that model.
+    With the defaults of `detach`, `period`, and `evaluate`, all workers have the same
+    parameters, so the state needs no separate copy of the model that they share.
     """
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
-    # This worker's residual e_i: what it has not sent yet. Shaped like the parameters,
-    # in at least float32.
+    # The part of this worker's updates that it has not sent yet. Shaped like the
+    # parameters, in at least float32.
     residual: optax.Params
     # State of the compressor, equal on all workers.
     memory: PyTree
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
-        """Returns `params`, the shared model, which `dj.eval_params` uses."""
+        """Returns `params` unchanged, as the model that `dj.eval_params` uses."""
         return params
 
 
 class DetachedState(NamedTuple):
     """State of `error_feedback` if the workers' parameters can differ.
 
-    They can differ if `period > 1`, if `detach > 0`, or if `detach` is a JAX array.
+    The parameters can differ if you pass `error_feedback` a `period` above 1, or a
+    `detach` that is above 0 or is a JAX array.
     """
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
     # Shared model x, bitwise equal on all workers. Shaped like the parameters, in at
     # least float32.
     shared: optax.Params
-    # This worker's residual e_i: what it has not sent yet. Shaped like the parameters,
-    # in at least float32. With some settings, the worker saves memory by computing the
-    # residual as `(params - shared) / detach`. This field is then `()`.
+    # This worker's residual: the part of its updates that it has not sent yet. Shaped
+    # like the parameters, in at least float32. With some arguments of `error_feedback`,
+    # this field is `()` to save memory, and the worker computes the residual as
+    # `(params - shared) / detach`.
     residual: optax.Params
-    # The argument `detach`, as a floating-point scalar, which the worker needs to
-    # compute its residual. If the worker stores its residual instead, this field is
-    # `()`.
+    # The argument `detach` of `error_feedback`, as a floating-point scalar. A worker
+    # that does not store its residual needs this value to compute the residual. If the
+    # residual is stored, this field is `()`.
     detach: jax.Array | tuple[()]
     # State of the compressor, equal on all workers.
     memory: PyTree
@@ -111,8 +113,8 @@ class AveragedState(DetachedState):
     def evaluation_params(self, params: optax.Params) -> optax.Params:
         """Returns the shared model plus this worker's residual.
 
-        `dj.eval_params` then averages this sum over the workers. The evaluated model
-        thus includes the updates that the workers have not sent yet.
+        The residual is the part of the worker's updates that it has not sent yet.
+        `dj.eval_params` averages the returned models over the workers.
         """
         shared = starting_copy(self.shared, params, self.count)
         residual = self.residual
@@ -140,13 +142,14 @@ def error_feedback(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Compresses updates, and adds the error of the compression to the next update.
+    r"""Compresses each update, and adds what compression leaves out to the next update.
 
-    Start all workers from the same parameters. The shared model :math:`x` starts at
-    these parameters, and stays equal on all workers. Each worker keeps a residual
-    :math:`e_i`, which starts at 0 and holds what the worker has not sent yet. Let
-    :math:`u_i` be the incoming update, :math:`C` the compressor, and :math:`\phi` the
-    argument `feedback`. An exchange computes
+    Start all workers from the same parameters. The workers maintain a shared model
+    :math:`x`, which starts at these parameters, and stays equal on all workers. Each
+    worker also keeps a residual :math:`e_i`: the part of its updates that it has not
+    sent yet. The residual starts at 0. Let :math:`u_i` be the incoming update,
+    :math:`C` the compressor, and :math:`\phi` the argument `feedback`, the fraction of
+    the residual that is kept. An exchange computes
 
     .. math::
        p_i = \phi e_i + u_i, \qquad x \leftarrow x + \frac1n \sum_j C(p_j), \qquad
@@ -167,17 +170,17 @@ def error_feedback(
     Place this transformation after the optimizer, to compress the optimizer's updates.
     To compress gradients instead, place this transformation before the optimizer, and
     leave `detach`, `period`, and `evaluate` at their defaults. If any of these three
-    arguments differs from its default, you must pass `params` to `update`. A JAX array
-    never counts as the default of `detach`, even if it is 0. `optax.inject_hyperparams`
-    turns `detach` into such an array, unless you list "detach" in `static_args`.
+    arguments differs from its default, you must pass `params` to `update`. If `detach`
+    is a JAX array, it is treated as different from its default, even if its value is 0.
+    `optax.inject_hyperparams` turns `detach` into a JAX array, unless you list "detach"
+    in `static_args`.
 
     Besides the compressor's state, each worker stores either its residual or the shared
     model. Either one has the size of the parameters, and is in at least float32. The
     worker stores both if any of the following holds:
 
     - `period` is above 1.
-    - `detach` is 0, and you pass `evaluate="averaged"`, which makes `dj.eval_params`
-      add the mean residual to the shared model.
+    - `detach` is 0, and `evaluate` is "averaged".
     - `detach` is above 0 and below 0.1.
     - `detach` is a JAX array.
     - `detach` is above 0, and some parameters are in half precision.

@@ -30,13 +30,14 @@ class ErrorResetState(NamedTuple):
     """State of `error_reset`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
-    # Shared model, bitwise equal on all workers: this worker's parameters minus its
-    # accumulated compression error. Shaped like the parameters, in at least float32.
+    # Shared model, bitwise equal on all workers. A worker's parameters are this model
+    # plus the part of the worker's updates that it has not sent yet. Shaped like the
+    # parameters, in at least float32.
     shared: optax.Params
-    # This worker's error: the part of its updates that compression has left out. The
-    # workers have not averaged this part yet. Shaped like the parameters, in at least
-    # float32. If no parameter is in half precision, the error is not stored, and this
-    # field is `()`.
+    # The part of this worker's updates that compression has left out, and that the
+    # workers have not averaged yet. Shaped like the parameters, in at least float32. It
+    # is stored only if some parameters are in half precision. If none are, this field
+    # is `()`.
     error: optax.Params
     # States of `compressor` and of `reset_compressor`, equal on all workers.
     memory: tuple[PyTree, PyTree]
@@ -76,9 +77,10 @@ def error_reset(
     called the shared model.
 
     Each worker stores the shared model, in at least float32, so that rounding does not
-    drive the workers apart. Usually, the worker computes its error as its parameters
-    minus the shared model. If some parameters are in half precision, that subtraction
-    is too inaccurate, so the worker keeps its error in the state instead.
+    drive the workers apart. Usually, the worker does not store its error, because it
+    can recover the error by subtracting the stored model from its parameters. If some
+    parameters are in half precision, that subtraction is too inaccurate, so the worker
+    stores the error, too.
 
     References:
       Xie et al., "CSER: Communication-efficient SGD with Error Reset", NeurIPS 2020,

@@ -20,10 +20,10 @@ class ExactPhasesState(NamedTuple):
     """State of `exact_phases`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of iterations so far
-    # The mean gradient for the optimizer's next step, as far as it has been computed.
+    # Intermediate result in computing the mean gradient for the optimizer's next step.
     # The worker first adds up R of its own gradients, each divided by R, where R is the
-    # argument `rounds`. The workers then average their results by gossip. Shaped like
-    # the parameters, in at least float32.
+    # argument `rounds` of `exact_phases`. The workers then average these sums by
+    # gossip. Shaped like the parameters, in at least float32.
     average: optax.Updates
     # State of the wrapped optimizer.
     inner: optax.OptState
@@ -36,15 +36,16 @@ def exact_phases(
     rounds: int | None = None,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Averages gradients exactly, using only the edges of a graph.
+    r"""Computes the exact mean of all workers' gradients by messages between neighbors.
 
     This method is called DeFacto. Training proceeds in phases of several iterations,
-    where an iteration is one call of `update`. In phase :math:`k`, the parameters
-    :math:`x_k` stay fixed until the last iteration. Let :math:`m` be the number of
-    gossip rounds that this method needs for an exact mean on `topology`. Let :math:`R`
-    be the number of gradients that each worker collects per phase. Despite its name,
-    the argument `rounds` sets this number of gradients. By default, :math:`R = m`. A
-    phase has two parts:
+    where an iteration is one call of `update`. The parameters :math:`x_k` of phase
+    :math:`k` stay fixed until the phase's last iteration. In a gossip round, each
+    worker averages with its neighbors in the graph `topology`. Let :math:`m` be the
+    number of such rounds that this method needs to give every worker the exact mean.
+    Let :math:`R` be the number of gradients that each worker computes and uses per
+    phase. Despite its name, the argument `rounds` sets :math:`R`. By default,
+    :math:`R = m`. A phase has two parts:
 
     1. For :math:`R` iterations, each worker sends nothing, and computes the mean
        :math:`\bar g_k` of its own gradients.
@@ -60,8 +61,8 @@ def exact_phases(
     .. math:: x_{k+1} = x_k + \mathrm{optimizer}(F_m \cdots F_1 \bar g_k)
 
     Schedules inside the optimizer, such as that of the learning rate, advance once per
-    phase. In each iteration of the second part, a worker sends at most
-    `topology.max_degree` copies of the gradient, in at least float32.
+    phase. In each of the :math:`m` rounds, a worker sends at most `topology.max_degree`
+    copies of the gradient, in at least float32.
 
     `topology` must be static (one fixed graph). Each worker must be able to reach every
     other worker along edges that carry messages in both directions.
@@ -70,15 +71,16 @@ def exact_phases(
     rounding. If the parameters are in float32, the workers average only their
     gradients, and never their models. Rounding errors can therefore slowly move the
     models apart. In half precision, rounding errors are much larger. Each phase
-    therefore ends with an additional gossip round for any half-precision parameters.
-    This round must preserve the mean of the workers' models. The mixing matrix of
-    `topology` might change that mean, so the round uses Metropolis weights instead. If
-    two neighboring workers have :math:`a` and :math:`b` neighbors, each gives the
-    other's model the weight :math:`1 / (1 + \max(a, b))`.
+    therefore ends with an additional gossip round, in which neighbors average any
+    half-precision parameters. This round must preserve the mean of the workers' models.
+    The mixing matrix of `topology` might change that mean, so the round uses the
+    following weights instead, known as Metropolis weights. If two neighboring workers
+    have :math:`a` and :math:`b` neighbors, each gives the other's model the weight
+    :math:`1 / (1 + \max(a, b))`.
 
-    Avoid optimizers such as Lion, which reduce each entry of the update to its sign.
-    Rounding can give an entry near 0 opposite signs on two workers, which then step in
-    opposite directions.
+    Avoid optimizers that keep only the sign of each entry of the update, such as Lion.
+    Because of rounding, an entry near 0 can be positive on one worker and negative on
+    another. The two workers then step in opposite directions.
 
     References:
       Lu & De Sa, "Optimal Complexity in Decentralized Training", ICML 2021,

@@ -63,12 +63,12 @@ def gossip(
     - "adapt_then_combine": :math:`x_i \leftarrow \sum_j W_{ij} (x_j + u_j)`.
     - "combine_then_adapt": :math:`x_i \leftarrow \sum_j W_{ij} x_j + u_i`.
 
-    With "combine_then_adapt", the exchange does not depend on the gradient, so it can
-    overlap with the backward pass. The price is that training can need a smaller
-    learning rate :math:`\gamma` to stay stable. For example, suppose that all workers
-    run SGD on one-dimensional quadratic losses whose second derivative is :math:`L`.
-    Suppose also that :math:`W` is symmetric, and let :math:`\lambda_n` be its smallest
-    eigenvalue. Then "combine_then_adapt" is stable only for
+    With "combine_then_adapt", the messages do not depend on the current gradient, so
+    they can be sent during the backward pass. The price is that training can need a
+    smaller learning rate :math:`\gamma` to stay stable. For example, suppose that all
+    workers run SGD on one-dimensional quadratic losses whose second derivative is
+    :math:`L`. Suppose also that :math:`W` is symmetric, and let :math:`\lambda_n` be
+    its smallest eigenvalue. Then "combine_then_adapt" is stable only for
     :math:`\gamma L < 1 + \lambda_n`, whereas "adapt_then_combine" is stable for
     :math:`\gamma L < 2`.
 
@@ -143,10 +143,10 @@ class ExactDiffusionState(NamedTuple):
     def joint(self) -> bool:
         """Whether each worker needs its own saved state to resume training.
 
-        The value is True unless `topology` is None or a complete graph with equal
-        weights. If it is True, do not copy one worker's state to all workers. With
-        copied states, the corrections would not sum to 0, and training would miss the
-        optimum.
+        The value is True unless the `topology` of `exact_diffusion` is None or a
+        complete graph with equal weights. If the value is True, do not copy one
+        worker's state to all workers. The field `correction` must sum to 0 over the
+        workers. Copies would not sum to 0, so training would miss the optimum.
         """
         return not jax.tree.leaves(self.mean)
 
@@ -159,7 +159,7 @@ def exact_diffusion(
     wire_dtype: jax.typing.DTypeLike | None = None,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Gossips, and corrects for data that differ between workers.
+    r"""Averages models between neighbors, and corrects for differences in their data.
 
     If the workers' data differ, plain gossip with a constant learning rate usually
     converges to a point other than the optimum. This transformation offers two methods
@@ -172,24 +172,24 @@ def exact_diffusion(
     - "combine_then_adapt" is EXTRA:
       :math:`x_{t+1} = W (2 x_t - x_{t-1}) + u_t - u_{t-1}`.
 
-    EXTRA's exchange does not depend on the gradient, so it can overlap with the
-    backward pass. The price is that EXTRA can need a smaller learning rate
+    In EXTRA, the messages do not depend on the current gradient, so they can be sent
+    during the backward pass. The price is that EXTRA can need a smaller learning rate
     :math:`\gamma` to stay stable. For example, suppose that all workers run SGD on
     one-dimensional quadratic losses whose second derivative is :math:`L`. Let
     :math:`\lambda_n` be the smallest eigenvalue of :math:`W`. EXTRA is then stable only
     for :math:`\gamma L < (1 + 3 \lambda_n) / 2`, whereas exact diffusion is stable for
     :math:`\gamma L < 2`.
 
-    A worker does not store the previous values :math:`x_{t-1}` and :math:`u_{t-1}`. It
-    stores a single correction :math:`c`, which starts at 0. For exact diffusion,
+    To save memory, a worker does not store the previous values :math:`x_{t-1}` and
+    :math:`u_{t-1}`. It computes the same :math:`x_{t+1}` from a single stored term, the
+    correction :math:`c`, which starts at 0. For exact diffusion,
     :math:`c = x_t - x_{t-1} - u_{t-1}`. For EXTRA,
-    :math:`c = x_t - W x_{t-1} - u_{t-1}`. Storing :math:`c` saves memory, and does not
-    change the :math:`x_{t+1}` of either method.
+    :math:`c = x_t - W x_{t-1} - u_{t-1}`.
 
-    With "adapt_then_combine", you can set `period` to a number :math:`K` above 1.
-    Between exchanges, each worker then takes corrected steps,
-    :math:`x_{t+1} = x_t + u_t + c`. In every :math:`K`-th step, the workers exchange
-    their models, and update their corrections:
+    With "adapt_then_combine", you can set `period` to a number :math:`K` above 1. The
+    workers then communicate only in every :math:`K`-th step. In the other steps,
+    :math:`c` stays fixed, and each worker computes :math:`x_{t+1} = x_t + u_t + c`. In
+    every :math:`K`-th step, the workers exchange their models, and update :math:`c`:
 
     .. math::
        y = x_t + u_t + c, \qquad x_{t+1} = W y, \qquad
@@ -202,9 +202,9 @@ def exact_diffusion(
     graph), connected, symmetric, and doubly stochastic (the rows and columns of
     :math:`W` sum to 1). In addition, all eigenvalues of :math:`W` must be above -1/3.
     In each exchange, a worker sends one copy of the parameters to each of at most
-    `topology.max_degree` neighbors. It stores its correction, which has the size of the
-    parameters, in at least float32. `wire_dtype` is the dtype to which messages are
-    rounded; see `dj.mix`.
+    `topology.max_degree` neighbors. The stored correction has the size of the
+    parameters, and is in at least float32. `wire_dtype` is the dtype to which messages
+    are rounded; see `dj.mix`.
 
     To average over all workers with an all-reduce, pass None as `topology`, or a
     complete graph with equal weights. Besides its correction, each worker then stores

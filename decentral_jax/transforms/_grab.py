@@ -39,17 +39,17 @@ class MeanBalance(NamedTuple):
 def grab(
     num_examples: int, *, axis_name: AxisName = "workers"
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Orders each worker's examples by gradient balancing (GraB).
+    r"""Uses one epoch's gradients to choose the order of examples in the next epoch.
 
-    During each epoch, GraB builds the order of the next epoch. Each example's gradient
-    deviates from the mean gradient of all examples. Over a whole epoch, these
-    deviations cancel. GraB looks for an order in which the deviations of a few
-    consecutive examples already largely cancel. Each worker orders its own examples,
-    and sends nothing.
+    The method is called gradient balancing (GraB). Each example's gradient deviates
+    from the mean gradient of all examples. Over a whole epoch, these deviations cancel.
+    GraB looks for an order in which the deviations nearly cancel even over a few
+    consecutive examples. Each worker orders its own examples, and sends nothing.
 
     Let :math:`c = g - \bar g` be the deviation of an example's gradient :math:`g` from
     the mean gradient :math:`\bar g` of the previous epoch. In the first epoch,
-    :math:`\bar g` is 0. A running sum :math:`r` starts each epoch at 0.
+    :math:`\bar g` is 0. Each worker keeps a running sum :math:`r`, which starts each
+    epoch at 0.
 
     GraB fills the next epoch's order from both ends, one example at a time:
 
@@ -125,12 +125,12 @@ def pair_balance(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Orders each worker's examples by comparing the gradients of pairs of examples.
 
-    This method is called PairBalance. Use it like `dj.grab`. Both look for an order in
-    which the gradients of a few consecutive examples average to nearly the mean
-    gradient. GraB compares each gradient with the mean gradient. This method instead
-    compares the gradients of two consecutive examples, so it needs no mean. Let
-    :math:`d = g_1 - g_2` be the difference between these two gradients. A running sum
-    :math:`r` starts each epoch at 0.
+    This method is called PairBalance. Use it like `dj.grab`. Both methods look for an
+    order in which the gradients of a few consecutive examples average to nearly the
+    mean gradient. `dj.grab` compares each gradient with the mean gradient. PairBalance
+    instead compares the gradients of two consecutive examples, so it needs no mean. Let
+    :math:`d = g_1 - g_2` be the difference between these two gradients. Each worker
+    keeps a running sum :math:`r`, which starts each epoch at 0.
 
     - If :math:`\langle r, d \rangle \le 0`, the first example takes the first free
       place in the next epoch's order, the second example takes the last free place, and
@@ -170,33 +170,36 @@ def d_grab(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Uses the gradients of all workers to order each worker's examples.
 
-    The method is distributed gradient balancing, called D-GraB or CD-GraB. Use this
-    transformation like `dj.grab`, which explains the idea behind ordering examples.
-    Like `dj.pair_balance`, D-GraB builds the next epoch's order from pairs of
-    consecutive examples. For each pair, it computes the difference between the two
-    gradients. This difference is either added to a running sum :math:`r` or subtracted
-    from it, whichever gives :math:`r` the smaller norm. Choosing between adding and
-    subtracting is called balancing. It determines which of the two examples goes toward
-    the front of the next epoch's order, and which toward the back. In D-GraB, all
-    workers share one running sum. D-GraB balances the first pair of worker 0, then the
-    first pair of worker 1, and so on. It continues with the workers' second pairs in
-    the same way. `update` returns the mean gradient over all workers.
+    The method is distributed gradient balancing, called D-GraB or CD-GraB. It looks for
+    an order in which the gradients of a few consecutive examples average to nearly the
+    mean gradient. Place this transformation first in a chain, and get the examples of
+    each step from `dj.next_examples`. `update` takes one gradient per example, stacked
+    along a leading axis, and returns the mean gradient over all workers.
+
+    D-GraB builds the next epoch's order from pairs of consecutive examples. For each
+    pair, it computes the difference between the two gradients. This difference is
+    either added to a running sum :math:`r` or subtracted from it, whichever gives
+    :math:`r` the smaller norm. Making this choice is called balancing the pair. The
+    choice determines which of the two examples goes toward the front of the next
+    epoch's order, and which toward the back. All workers share one running sum. D-GraB
+    balances the first pair of worker 0, then the first pair of worker 1, and so on. It
+    continues with the workers' second pairs in the same way.
 
     Let :math:`d_1, d_2, \dots` be the gradient differences of all workers' pairs in a
-    step. Balancing them requires only inner products. The sign of
-    :math:`\langle r, d_i \rangle` tells whether :math:`r + d_i` or :math:`r - d_i` has
-    the smaller norm. When an earlier difference :math:`d_j` is added to :math:`r` or
-    subtracted from it, :math:`\langle r, d_i \rangle` changes by
-    :math:`\pm \langle d_i, d_j \rangle`.
+    step. Balancing them requires only the inner products of the differences with
+    :math:`r` and with each other. The sign of :math:`\langle r, d_i \rangle` tells
+    whether :math:`r + d_i` or :math:`r - d_i` has the smaller norm. When an earlier
+    difference :math:`d_j` is added to :math:`r` or subtracted from it,
+    :math:`\langle r, d_i \rangle` changes by :math:`\pm \langle d_i, d_j \rangle`.
 
     The :math:`n` workers compute these inner products without a central server. By
     default, the vector :math:`r` is cut into :math:`n` slices, and each worker holds
     one of them. Each worker cuts its own differences into :math:`n` slices, too, and
     sends each slice to the worker that holds the matching slice of :math:`r`. Each
-    worker then computes the inner products of its slices of :math:`r, d_1, d_2, \dots`
-    with each other. An all-reduce adds up the workers' results, which gives the inner
-    products of the whole vectors. All workers thus reach the same decisions, and each
-    worker updates its slice of :math:`r`.
+    worker then has one slice of each of :math:`r, d_1, d_2, \dots`, and computes the
+    inner products between these slices. An all-reduce adds up the workers' results to
+    give the inner products of the whole vectors. All workers thus make the same choice
+    for each pair, and each worker updates its slice of :math:`r`.
 
     Suppose that the gradients are in float32, and that one gradient takes :math:`b`
     bytes. Suppose also that each worker has its own device, and :math:`P` pairs per
@@ -208,25 +211,25 @@ def d_grab(
     Args:
       num_examples: Number of examples per worker.
       num_workers: Number of workers :math:`n`.
-      odd_batches: Whether a step may have an odd number of examples, as in
-        `dj.pair_balance`. With True, an unpaired gradient waits for the next step. That
-        step can thus have one extra pair, so the messages of every step leave room for
-        one. In the formulas for the bytes sent, :math:`P` is then
-        `batch_size // 2 + 1`. Here `batch_size` is the number of examples per worker
-        and step.
-      sketch: If this is a number :math:`k`, a random projection first shortens each
-        gradient difference to :math:`k` entries. The projection preserves inner
+      odd_batches: Whether a worker's batch may have an odd number of examples. With
+        True, a gradient without a partner is paired in the next step. Every step's
+        messages then leave room for one extra pair. In the formulas for the bytes sent,
+        :math:`P` is then `batch_size // 2 + 1`. Here `batch_size` is the number of
+        examples per worker and step.
+      sketch: If this is a number :math:`k`, a random projection shortens each gradient
+        difference to :math:`k` entries before balancing. The projection preserves inner
         products only on average, so the resulting example orders can differ from those
-        with `sketch=None`. With the projection, and under the assumptions above, each
-        worker sends :math:`2 b (n - 1) / n + 4 k P (n - 1)` bytes per step. The
-        running sum then takes :math:`4 k` bytes on each worker.
+        with `sketch=None`. With float32 gradients and one device per worker, each
+        worker then sends :math:`2 b (n - 1) / n + 4 k P (n - 1)` bytes per step. The
+        running sum takes :math:`4 k` bytes on each worker.
       gathered: Whether every worker receives all gradient differences in full, and
         balances all of them by itself. This variant exists for comparison with the
-        default, which uses slices. The two variants give the same orders, unless
-        rounding flips the sign of an inner product that is nearly 0. With True, and
-        under the assumptions above, each worker sends
-        :math:`2 b (n - 1) / n + b P (n - 1)` bytes per step. The running sum then takes
-        :math:`b` bytes on each worker. If you set `sketch`, `gathered` is ignored.
+        default, in which each worker receives only slices. The two variants give the
+        same orders, unless rounding flips the sign of an inner product that is nearly
+        0. If `gathered` is True, each worker sends
+        :math:`2 b (n - 1) / n + b P (n - 1)` bytes per step, assuming float32 gradients
+        and one device per worker. The running sum then takes :math:`b` bytes on each
+        worker. If you set `sketch`, `gathered` is ignored.
       axis_name: Name of the worker axis.
 
     References:

@@ -21,8 +21,8 @@ class GradientDifferencesState(NamedTuple):
     """State of `gradient_differences`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
-    # Estimate h_i of this worker's gradient: the sum of the compressed differences that
-    # the worker has sent. Shaped like the parameters, in at least float32.
+    # Estimate of this worker's gradient: the sum of all compressed messages that the
+    # worker has sent. Shaped like the parameters, in at least float32.
     estimate: optax.Updates
     # Mean of the estimates of all workers, equal on all workers. Shaped like the
     # parameters, in at least float32.
@@ -40,21 +40,22 @@ def gradient_differences(
 
     Each worker keeps an estimate :math:`h_i` of its gradient :math:`g_i`. The estimate
     starts at 0. In each step, the worker sends the compressed difference between the
-    gradient and the estimate. The mean of all estimates then replaces the gradient:
+    gradient and the estimate, and adds what it has sent to the estimate. `update` then
+    returns the mean of all workers' estimates in place of the gradient:
 
     .. math::
        h_i \leftarrow h_i + C(g_i - h_i), \qquad g_i \leftarrow \frac1n \sum_j h_j.
 
-    Unlike `dj.error_feedback`, this method keeps no residual to send later.
+    Unlike `dj.error_feedback`, this method does not store what compression leaves out.
 
-    Place this transformation first in a chain. All workers then get the same gradient.
-    The `compressor` :math:`C` must be contractive: on average, the squared error
-    :math:`\|C(v) - v\|^2` must be at most :math:`q \|v\|^2`, for a fixed :math:`q < 1`.
-    Examples are `top_k`, `random_block`, and `sign` of `dj.compression`. With such a
-    compressor, the estimates converge to the gradients once the gradients stop
-    changing. Besides the compressor's state, each worker stores its own estimate and
-    the mean of all estimates. Both have the size of the parameters, and are in at least
-    float32.
+    Place this transformation first in a chain. The optimizer after it then gets the
+    same gradient on all workers. The `compressor` :math:`C` must be contractive: for
+    any input :math:`v`, the expected squared error :math:`\|C(v) - v\|^2` must be at
+    most :math:`q \|v\|^2`, for a fixed :math:`q < 1`. Examples are `top_k`,
+    `random_block`, and `sign` of `dj.compression`. With such a compressor, the
+    estimates converge to the gradients once the gradients stop changing. Besides the
+    compressor's state, each worker stores its own estimate and the mean of all
+    estimates. Both have the size of the parameters, and are in at least float32.
 
     References:
       Richtarik, Sokolov & Fatkhullin, "EF21: A New, Simpler, Theoretically Better, and

@@ -16,14 +16,15 @@ __all__ = ["IterateAveragingState", "iterate_averaging"]
 class IterateAveragingState(NamedTuple):
     """State of `iterate_averaging`."""
 
-    # Moving average x of the iterate. Shaped like the parameters, in at least float32.
+    # Moving average of the model in the field `iterate`. Shaped like the parameters, in
+    # at least float32.
     average: optax.Params
-    # Iterate z: the model to which the incoming updates are added. Shaped like the
-    # parameters, in at least float32.
+    # The model to which the incoming updates are added. Shaped like the parameters, in
+    # at least float32.
     iterate: optax.Params
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
-        """Returns the moving average, which `dj.eval_params` uses for evaluation."""
+        """Returns the moving average of the model, which `dj.eval_params` uses."""
         return optax.tree.cast_like(_beginning_at(self, params).average, params)
 
 

@@ -44,15 +44,16 @@ def kernel_halving(
 
     Let the difference :math:`d` be the gradient of a pair's first example minus that of
     its second. The workers share a running sum :math:`r`, to which each difference is
-    added with a plus or a minus sign. The sign depends on a uniform random number
-    :math:`u` in :math:`[-1, 1]`, scaled by a threshold :math:`a`, which controls how
-    random the sign is. If :math:`\langle r, d \rangle \le u a`, then :math:`d` is added
-    to :math:`r`, and the first example goes toward the front. Otherwise, :math:`d` is
-    subtracted from :math:`r`, and the second example goes toward the front.
+    added with a plus or a minus sign. To choose the sign, the method draws a number
+    :math:`u` uniformly from :math:`[-1, 1]`, and multiplies it by a scale :math:`a`.
+    If :math:`\langle r, d \rangle \le u a`, then :math:`d` is added to :math:`r`, and
+    the first example goes toward the front. Otherwise, :math:`d` is subtracted from
+    :math:`r`, and the second example goes toward the front. The larger :math:`a` is,
+    the more random the sign is.
 
-    The running sum :math:`r` is random, because its terms have random signs. A number
-    :math:`\sigma` estimates the standard deviation of :math:`r` along any one
-    direction. For each pair, the threshold :math:`a` is computed from :math:`\sigma`
+    The running sum :math:`r` is random, because its terms have random signs. The method
+    keeps an estimate :math:`\sigma` of the standard deviation of :math:`r` along any
+    one direction. For each pair, the scale :math:`a` is computed from :math:`\sigma`
     and the norm :math:`b = \|d\|`, and then :math:`\sigma` is updated:
 
     .. math::
@@ -68,13 +69,13 @@ def kernel_halving(
 
     Each worker's batch must have an even size. `num_examples` is the number of examples
     in each worker's data set, and may be odd. The workers communicate as in
-    `dj.d_grab`. Each worker holds one slice of :math:`r`, and receives the matching
-    slice of every difference :math:`d`. To choose the signs, the workers need the inner
-    products of the differences with :math:`r` and with each other. Each worker computes
-    these products on its own slices, and an all-reduce adds up the workers' results.
-    The workers also average their gradients, and send :math:`\|d\|^2` for each of their
-    pairs. The published code of kernel halving uses only one worker. This
-    transformation extends the method to several workers.
+    `dj.d_grab`. Each worker holds one slice of the vector :math:`r`, and receives the
+    matching slice of every difference :math:`d`. To choose the signs, the
+    workers need the inner products of the differences with :math:`r` and with each
+    other. Each worker computes these products on its own slices, and an all-reduce adds
+    up the workers' results. The workers also average their gradients, and send
+    :math:`\|d\|^2` for each of their pairs. The published code of kernel halving uses
+    only one worker. This transformation extends the method to several workers.
 
     References:
       Carrell, Gong, Shetty, Dwivedi & Mackey, "Low-Rank Thinning", ICML 2025, with code

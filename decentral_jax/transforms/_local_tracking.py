@@ -38,15 +38,15 @@ def local_tracking(
     wire_dtype: jax.typing.DTypeLike | None = None,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Corrects the drift of local steps, and gossips every `period` steps.
+    r"""Gossips every `period` steps, and corrects for differences in the workers' data.
 
-    If the workers' data differ, local steps drift: each model moves toward the optimum
-    of its own worker's data. To counter this drift, each worker keeps a correction
-    :math:`c`, which starts at 0. With the incoming update :math:`u_t`, a local step
-    moves the parameters to :math:`y = x_t + u_t + c`. A worker's progress
-    :math:`\Delta` is the change of its parameters since the last exchange. Let
-    :math:`K` be `period`. Every :math:`K` steps, workers exchange both their models and
-    their progress with their neighbors:
+    If the workers' data differ, their models drift apart between exchanges: each model
+    moves toward the optimum of its own worker's data. To counter this drift, each
+    worker keeps a correction :math:`c`, which starts at 0. With the incoming update
+    :math:`u_t`, a local step moves the parameters from :math:`x_t` to
+    :math:`y = x_t + u_t + c`. A worker's progress :math:`\Delta` is the change of its
+    parameters since the last exchange. Let :math:`K` be `period`. Every :math:`K`
+    steps, workers exchange both their models and their progress with their neighbors:
 
     .. math::
        x_{t+1} = W y, \qquad c \leftarrow c + \tfrac1K (W - I)\, \Delta.
@@ -66,8 +66,8 @@ def local_tracking(
     Raises:
       ValueError: If `topology` is not connected, or if `topology.is_stable` is False.
         Gossip on an unstable topology can change the mean of the workers' models, or
-        increase their variance. A topology is always stable if it is doubly stochastic
-        and has no negative weights.
+        move the models further apart. A topology is always stable if it is doubly
+        stochastic and has no negative weights.
 
     References:
       Liu, Lin, Koloskova & Stich, "Decentralized Gradient Tracking with Local Steps",

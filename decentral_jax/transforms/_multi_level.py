@@ -41,7 +41,7 @@ class MultiLevelSharesState(NamedTuple):
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of `update` calls
     # shape=(): the weight of this worker's model in the mean that `dj.eval_params`
     # computes. It is 1 before the first call of `update`. Afterward, it is the total
-    # number of workers times this worker's entry in `shares`.
+    # number of workers times this worker's share of the data, as given in `shares`.
     weight: jax.typing.ArrayLike
     # A tree that shows which parameters are averaged. It has the structure of the
     # parameters, with an empty placeholder in place of each array. If `optax.masked` or
@@ -52,7 +52,8 @@ class MultiLevelSharesState(NamedTuple):
     def evaluation_params(self, params: optax.Params) -> optax.Params:
         """Returns `weight * params`, which `dj.eval_params` averages over the workers.
 
-        That average weights each worker's model by the worker's share of the data.
+        The field `weight` makes each worker's model count in proportion to the worker's
+        share of the data.
         """
         return weighted_model(params, self.weight)
 
@@ -66,17 +67,17 @@ def multi_level(
     hub_axis: str = "hub",
     worker_axis: str = "worker",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Averages models often inside each hub, and less often between hubs.
+    r"""Averages models often inside groups of workers, and less often between groups.
 
-    A hub is a group of workers. The workers are arranged along two named JAX axes:
+    Each group is called a hub. The workers are arranged along two named JAX axes:
     `hub_axis` numbers the hubs, and `worker_axis` numbers the workers within a hub.
 
     A tick is one call of `update`. In every tick, worker :math:`i` applies its incoming
     update: :math:`x_i \leftarrow x_i + u_i`. Let :math:`\tau` be `tau`. Every
     :math:`\tau` ticks, each hub :math:`d` computes a weighted mean :math:`z_d` of its
     workers' models. Every `q * tau` ticks, the hubs also gossip: each hub mixes its
-    mean with those of its neighbors, using a matrix :math:`H`. In both cases, each
-    worker then replaces its model with its hub's mean:
+    mean with those of neighboring hubs, using the weights in a matrix :math:`H`. With
+    or without this gossip, each worker then replaces its model with its hub's mean:
 
     .. math::
        z_d = \sum_{i \in d} v_i x_i, \qquad z_d \leftarrow \sum_j H_{dj} z_j, \qquad
@@ -94,12 +95,12 @@ def multi_level(
     that hubs with more data get more weight. Mixing then preserves the weighted mean of
     the hubs' models, in which each hub's weight is its share of the data.
 
-    `shares` gives each worker's share of all data, with one row per hub. The shares of
-    all rows together must sum to 1, and None means equal shares. The model of a worker
-    with share 0 does not count in the averages. All hubs have the same number of
-    workers, which is the size of `worker_axis`. To simulate a smaller hub, give it a
-    shorter row in `shares`. Workers beyond the end of the row get a share of 0. At
-    least one row must have the full length, the size of `worker_axis`.
+    `shares` is a table of each worker's share of all data, with one row per hub. All
+    its entries together must sum to 1. If `shares` is None, all shares are equal. The
+    model of a worker with share 0 is left out of the averages. All hubs have the same
+    number of workers, which is the size of `worker_axis`. To simulate a smaller hub,
+    give it a shorter row in `shares`. Workers beyond the end of the row get a share of
+    0. At least one row must have an entry for every worker of its hub.
 
     Place this transformation last in a chain. Suppose that the parameters take `b`
     bytes, and that each hub has `n` workers, each on its own device. Every `tau` ticks,

@@ -21,9 +21,9 @@ class MultiLevelCorrectionState(NamedTuple):
     """State of `multi_level_correction`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
-    # Sum z_i + y_d of this worker's correction and its hub's correction. The mean of
-    # this field over all workers is 0, up to rounding. Shaped like the parameters, in
-    # at least float32.
+    # What this worker adds to each update: its own correction plus the correction of
+    # its hub (its group of workers). The mean of this field over all workers is 0, up
+    # to rounding. Shaped like the parameters, in at least float32.
     correction: optax.Params
 
     joint = True  # the sum over workers means something
@@ -32,9 +32,9 @@ class MultiLevelCorrectionState(NamedTuple):
 def multi_level_correction(
     *, tau: int, q: int, hub_axis: str = "hub", worker_axis: str = "worker"
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Averages inside and between hubs, and corrects the drift on both levels.
+    r"""Averages within and between groups of workers, correcting for different data.
 
-    A hub is a group of workers. The workers are arranged along two named JAX axes:
+    Each group is called a hub. The workers are arranged along two named JAX axes:
     `hub_axis` numbers the hubs, and `worker_axis` numbers the workers within a hub.
 
     If the workers' data differ, the models drift on two levels. Each worker moves
@@ -44,10 +44,11 @@ def multi_level_correction(
     every step computes :math:`x_i \leftarrow x_i + u_i + z_i + y_d`.
 
     Let :math:`\tau` and :math:`q` be the arguments `tau` and `q`. Every :math:`\tau`
-    steps, the workers of each hub adopt their mean model :math:`\bar x_d`, and update
-    :math:`z_i`. Every :math:`q \tau` steps, the workers instead adopt :math:`\bar x`,
-    the mean model of all workers in all hubs. In these steps, they also update
-    :math:`y_d`, and reset :math:`z_i` to 0. The updates of the two corrections are
+    steps, each worker replaces its model with the mean :math:`\bar x_d` of the models
+    in its hub, and updates :math:`z_i`. Every :math:`q \tau` steps, it instead takes
+    :math:`\bar x`, the mean model of all workers in all hubs. In such a step, it also
+    updates :math:`y_d`, and resets :math:`z_i` to 0. The corrections are updated as
+    follows:
 
     .. math::
        z_i \leftarrow z_i + \tfrac1\tau (\bar x_d - x_i), \qquad

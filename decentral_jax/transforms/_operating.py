@@ -52,22 +52,23 @@ def operating_rates(
     of `optimizer` does not change. Schedules in the optimizer therefore count only the
     steps that this worker has taken. The optimizer must not communicate.
 
-    This simulation saves no time, because every worker still computes a step in every
-    tick. To train without waiting for slow workers, use `dj.engine.run`.
+    Skipping a step saves no time, because the worker still computes the update, and
+    then discards it. To train without waiting for slow workers, use `dj.engine.run`.
 
     `rates` gives the probabilities :math:`p_i`, in (0, 1]. Pass one number for all
     workers, or an array with one entry per worker. If `axis_name` names several axes,
     the array needs one dimension for each axis. For example, if the workers form groups
     called hubs, as in `dj.multi_level`, the array has one row per hub.
 
-    `dj.multi_level` can simulate smaller hubs by leaving some workers out of its
-    averages. The rates of those workers do not affect the averages, so you may omit
-    them from the end of a row. An omitted rate is set to 1. At least one row must be
-    complete. For example, two hubs of three workers accept `[[1, 0.5, 0.5], [0.8]]`.
+    You may omit rates from the end of a row, as long as one row stays complete. For
+    example, for two hubs of three workers, you can pass `[[1, 0.5, 0.5], [0.8]]`. An
+    omitted rate is set to 1. Short rows are useful if `dj.multi_level` simulates a
+    smaller hub by leaving the hub's last workers out of all averages. The rates of
+    those workers do not affect the averages.
 
     Raises:
       ValueError: If a rate is outside (0, 1], or if the shape of `rates` does not match
-        the axes.
+        the sizes of the axes in `axis_name`.
 
     References:
       Castiglia, Das & Patterson, "Multi-Level Local SGD: Distributed SGD for

@@ -35,7 +35,8 @@ class OrderingState(NamedTuple):
     epoch: jax.typing.ArrayLike  # shape=(), dtype=int32: number of finished epochs
     # shape=(), dtype=int32: number of examples that this worker has seen in this epoch
     position: jax.typing.ArrayLike
-    # Indices of this worker's examples in the order of this epoch, as an int32 vector.
+    # An int32 vector with the indices of this worker's examples, in the order in which
+    # this epoch visits them.
     order: jax.Array
     # An int32 vector in which transformations such as `dj.grab` build the order of the
     # next epoch, step by step.
@@ -49,7 +50,7 @@ class OrderingState(NamedTuple):
     balance: PyTree
 
     def next_examples(self, batch_size: int) -> jax.Array:
-        """Returns the next `batch_size` indices in this epoch's order, as a vector."""
+        """Returns a vector with the indices of the next `batch_size` examples."""
         if jnp.ndim(self.position):
             raise ValueError(
                 "opt_state must be the state of one worker, got that of all workers: "
