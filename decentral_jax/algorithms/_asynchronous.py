@@ -26,10 +26,11 @@ def apam(
 ) -> Optimizer:
     r"""APAM: asynchronous training with AMSGrad, a variant of Adam.
 
-    One central optimizer, the master, applies the workers' gradients one at a time,
-    even if a gradient is out of date. A gradient is out of date if the master has taken
-    a step since it sent the model to that gradient's worker. The master runs
-    `dj.amsgrad`. To run another optimizer in the same way, use `dj.asynchronous`.
+    One central optimizer, the master, sends the model to the workers, which compute
+    gradients for it. The master applies these gradients one at a time, even if a
+    gradient is out of date. A worker's gradient is out of date if the master has taken
+    a step since it sent the model to that worker. The master runs `dj.amsgrad`. To give
+    the master another optimizer, use `dj.asynchronous`.
 
     Both `dj.apam` and `dj.asynchronous` only simulate asynchronous training. In each
     call of `update`, every worker computes a gradient, but the master applies the
@@ -37,9 +38,10 @@ def apam(
 
     Args:
       learning_rate: The master's learning rate, a number or a schedule.
-      trace: The order in which the gradients of the workers arrive. Create a trace with
-        a function of `dj.traces`, or record one with `dj.engine.run`. After the trace
-        ends, the parameters no longer change.
+      trace: The order in which the workers' gradients reach the master, one per call of
+        `update`. Create a trace with a function of `dj.traces`, or record one with
+        `dj.engine.run`. After the last gradient in the trace, the parameters no longer
+        change.
       b1: Decay rate of the moving average of the gradients.
       b2: Decay rate of the moving average of the squared gradients.
       eps: A small number that is added to the denominator of each step.

@@ -45,11 +45,11 @@ def ef_sgd(
     r"""SGD with error feedback.
 
     Each worker compresses its update, and adds what the compressor leaves out to its
-    next update. The part that was left out is the residual :math:`e_i`. Let :math:`g_i`
-    be the gradient of worker :math:`i`, :math:`\gamma` the learning rate, and :math:`C`
-    the compressor. In each step, a worker computes :math:`p_i = e_i + \gamma g_i`, and
-    sends :math:`C(p_i)`. Its new residual is :math:`p_i - C(p_i)`. All :math:`n`
-    workers then update their shared model:
+    next update. The part that was left out is called the residual. Let :math:`e_i` be
+    the residual of worker :math:`i`, :math:`g_i` its gradient, :math:`\gamma` the
+    learning rate, and :math:`C` the compressor. In each step, a worker computes
+    :math:`p_i = e_i + \gamma g_i`, and sends :math:`C(p_i)`. Its new residual is
+    :math:`p_i - C(p_i)`. All :math:`n` workers then update their shared model:
     :math:`x \leftarrow x - \frac1n \sum_i C(p_i)`. See `dj.error_feedback`.
 
     With a `period` above 1, the workers take local steps between exchanges, and the
@@ -64,10 +64,9 @@ def ef_sgd(
       compressor: A compressor from `dj.compression`, which shortens what a worker
         sends.
       period: Number of steps between two exchanges.
-      feedback: The factor by which the residual decays, in (0, 1]. The residual is what
-        compression has left out so far. In each exchange, a worker multiplies its
-        residual by this factor, and then adds its new update. With 1, nothing is
-        discarded.
+      feedback: The fraction of the residual that is kept for the next exchange, in
+        (0, 1]. In each exchange, a worker multiplies its residual by `feedback`, adds
+        its new update, and compresses the sum. With `feedback=1`, nothing is discarded.
       evaluate: Which model `dj.eval_params` returns. With "shared", it returns the
         shared model :math:`x`. With "averaged", it returns :math:`x` plus the mean of
         the updates that the workers have not sent yet.
@@ -106,19 +105,19 @@ def def_sgd(
 ) -> Optimizer:
     r"""DEF: error feedback that computes gradients at a shifted copy of the model.
 
-    Like `dj.ef_sgd`, but each worker computes its gradient as if part of its residual
-    had already been applied to the model. The residual :math:`e_i` is what compression
-    has left out so far. The gradient is computed at :math:`x - \lambda e_i`, where
-    :math:`x` is the shared model and :math:`\lambda` is `detach`. DEF stands for
-    "detached error feedback", because the point :math:`x - \lambda e_i` is detached
-    from the shared model. See `dj.error_feedback`.
+    As in `dj.ef_sgd`, the workers update a shared model :math:`x` with compressed
+    updates. Worker :math:`i` keeps what compression has left out so far as its residual
+    :math:`e_i`. In DEF, the worker computes its gradient at :math:`x - \lambda e_i`, as
+    if a fraction :math:`\lambda` of its residual had already been applied to the model.
+    The argument `detach` sets :math:`\lambda`. DEF stands for "detached error
+    feedback", because the point :math:`x - \lambda e_i` is detached from the shared
+    model. See `dj.error_feedback`.
 
-    With a `period` above 1, the workers take local steps between exchanges. An exchange
-    first updates :math:`x` and :math:`e_i` as in `dj.ef_sgd`, and then sets the
-    worker's parameters to :math:`x - \lambda e_i`. By default, `dj.eval_params` returns
-    :math:`x`, which does not include the steps taken since the last exchange. To
-    include these steps, pass `evaluate="averaged"`, or end training right after an
-    exchange.
+    With a `period` above 1, the workers take local steps between exchanges. The shared
+    model :math:`x` changes only at exchanges, and each worker then continues from
+    :math:`x - \lambda e_i`. By default, `dj.eval_params` returns :math:`x`, which does
+    not include the steps taken since the last exchange. To include these steps, pass
+    `evaluate="averaged"`, or end training right after an exchange.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -127,13 +126,12 @@ def def_sgd(
         sends.
       detach: A fraction :math:`\lambda` in [0, 1]. After each exchange, a worker
         continues from the shared model :math:`x`, with this fraction of its residual
-        :math:`e_i` applied: :math:`x - \lambda e_i`. Between two exchanges, the worker
-        applies its own updates in full.
+        :math:`e_i` applied: :math:`x - \lambda e_i`. `detach` does not scale the local
+        steps between two exchanges.
       period: Number of steps between two exchanges.
-      feedback: The factor by which the residual decays, in (0, 1]. The residual is what
-        compression has left out so far. In each exchange, a worker multiplies its
-        residual by this factor, and then adds its new update. With 1, nothing is
-        discarded.
+      feedback: The fraction of the residual that is kept for the next exchange, in
+        (0, 1]. In each exchange, a worker multiplies its residual by `feedback`, adds
+        its new update, and compresses the sum. With `feedback=1`, nothing is discarded.
       evaluate: Which model `dj.eval_params` returns. With "shared", it returns the
         shared model :math:`x`. With "averaged", it returns :math:`x` plus the mean of
         the updates that the workers have not sent yet.
@@ -172,11 +170,12 @@ def def_a_sgd(
 ) -> Optimizer:
     r"""DEF-A: error feedback in which the model to evaluate includes unsent updates.
 
-    Trains like `dj.def_sgd`, but `dj.eval_params` returns a model that also includes
-    the updates that compression has held back. Let :math:`x` be the shared model, and
-    :math:`e_i` the residual that worker :math:`i` has not sent yet. As with a gradient,
-    applying a residual means subtracting it. With :math:`n` workers, the model for
-    evaluation is therefore :math:`x - \frac1n \sum_i e_i`. See `dj.error_feedback`.
+    Training is the same as in `dj.def_sgd`: the workers update a shared model :math:`x`
+    with compressed updates. Worker :math:`i` keeps what compression has left out so far
+    as its residual :math:`e_i`. In DEF-A, `dj.eval_params` returns the shared model
+    with the mean residual of the :math:`n` workers applied:
+    :math:`x - \frac1n \sum_i e_i`. The residuals are subtracted because they point
+    uphill, as gradients do. See `dj.error_feedback`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -185,13 +184,12 @@ def def_a_sgd(
         sends.
       detach: A fraction :math:`\lambda` in [0, 1]. After each exchange, a worker
         continues from the shared model :math:`x`, with this fraction of its residual
-        :math:`e_i` applied: :math:`x - \lambda e_i`. Between two exchanges, the worker
-        applies its own updates in full.
+        :math:`e_i` applied: :math:`x - \lambda e_i`. `detach` does not scale the local
+        steps between two exchanges.
       period: Number of steps between two exchanges.
-      feedback: The factor by which the residual decays, in (0, 1]. The residual is what
-        compression has left out so far. In each exchange, a worker multiplies its
-        residual by this factor, and then adds its new update. With 1, nothing is
-        discarded.
+      feedback: The fraction of the residual that is kept for the next exchange, in
+        (0, 1]. In each exchange, a worker multiplies its residual by `feedback`, adds
+        its new update, and compresses the sum. With `feedback=1`, nothing is discarded.
       seed: Seed for the compressor's random numbers.
       axis_name: Name of the JAX axis that runs over the workers, as in `jax.vmap`.
 
@@ -224,9 +222,9 @@ def sparta(
 ) -> Optimizer:
     """Sparse parameter averaging, SPARTA.
 
-    After each step, the workers average a random selection of their parameters.
-    Each worker keeps its own values of the other parameters. `dj.sparta` is implemented
-    as `dj.def_a_sgd(optimizer, compressor, detach=1.0)`.
+    After each step, some entries of the model are selected at random, and averaged over
+    the workers. Each worker keeps its own values of the other entries. `dj.sparta` is
+    implemented as `dj.def_a_sgd(optimizer, compressor, detach=1.0)`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -281,8 +279,9 @@ def demo(
        - \gamma\,\mathrm{sign}\Bigl(\sum_j C(m_j)\Bigr), \qquad
        m_i \leftarrow m_i - C(m_i).
 
-    The implementation differs from this equation in one detail. Instead of summing over
-    all workers, `dj.demo` averages each frequency over the workers that have sent it.
+    The implementation differs from these equations in one detail. Instead of summing
+    :math:`C(m_j)` over all workers, `dj.demo` averages each frequency's coefficient
+    over only the workers that have sent that frequency.
 
     Args:
       learning_rate: The learning rate :math:`\gamma`, a number or a schedule.
@@ -320,19 +319,20 @@ def sgd_ia(
 ) -> Optimizer:
     r"""SGD-IA: SGD that keeps a moving average of the parameters.
 
-    The workers step along their mean gradient, and the model to evaluate is a moving
-    average of the resulting parameters. Let :math:`g_i` be the gradient of worker
-    :math:`i`, :math:`n` the number of workers, and :math:`\gamma` the learning rate.
-    Each step first updates the parameters
+    The workers step along their mean gradient, and `dj.eval_params` returns a moving
+    average :math:`x` of the resulting parameters :math:`z`. Let :math:`g_i` be the
+    gradient of worker :math:`i`, :math:`n` the number of workers, and :math:`\gamma`
+    the learning rate. Each step first updates the parameters:
     :math:`z \leftarrow z - \gamma \frac1n \sum_i g_i`. It then updates their moving
-    average :math:`x \leftarrow x + (z - x) / r`, where :math:`r` is `ratio`.
+    average: :math:`x \leftarrow x + (z - x) / r`, where :math:`r` is `ratio`.
 
-    This algorithm compresses nothing, and is meant for research on `dj.def_sgd`.
-    Suppose that the compressor of `dj.def_sgd` sends a random fraction :math:`1 / r` of
-    the entries. Each entry is then sent about once in :math:`r` steps, so the shared
-    model lags behind the updates, as a moving average does. The updates of `dj.def_sgd`
-    depend on which entries the compressor draws. `dj.sgd_ia` approximates what
-    `dj.def_sgd` does on average, over all possible draws. See `dj.iterate_averaging`.
+    SGD-IA compresses nothing, but is meant for research on `dj.def_sgd`, which
+    compresses its updates. Suppose that `dj.def_sgd` sends a random fraction
+    :math:`1 / r` of the entries in each step. Each entry is then sent about once in
+    :math:`r` steps, so the shared model lags behind the updates, as a moving average
+    does. The updates of `dj.def_sgd` depend on which entries are drawn. `dj.sgd_ia`
+    approximates what `dj.def_sgd` does on average, over all possible draws. See
+    `dj.iterate_averaging`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -370,13 +370,13 @@ def cser(
 ) -> Optimizer:
     """CSER: workers average part of each update, and apply the rest locally.
 
-    The workers average a compressed part of their updates, and each worker applies the
-    rest of its update only to its own model. These unsent parts add up over the steps,
-    and their sum is called the worker's error. Every `period` steps, the workers also
-    compress and exchange their errors. Each worker then subtracts its own compressed
-    error from its model, and adds the mean of all compressed errors. This exchange is
-    called a reset, and CSER stands for "communication-efficient SGD with error reset".
-    See `dj.error_reset`.
+    In each step, the workers compress their updates, and apply the mean of the results.
+    A worker also applies the unsent part of its update, but only to its own model.
+    These unsent parts add up over the steps, and their sum is called the worker's
+    error. Every `period` steps, the workers also compress and exchange their errors.
+    Each worker then subtracts its own compressed error from its model, and adds the
+    mean of all compressed errors. This exchange is called a reset, and CSER stands for
+    "communication-efficient SGD with error reset". See `dj.error_reset`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -463,10 +463,10 @@ def choco_sgd(
 ) -> Optimizer:
     r"""CHOCO-SGD: gossip with compressed messages in place of whole models.
 
-    Each worker takes a gradient step, and moves toward estimates of its neighbors'
-    models. It builds these estimates from compressed messages. Each message is the
-    compressed difference between a worker's model and the current estimate of that
-    model. Adding the message to the estimate updates the estimate.
+    Each worker takes a gradient step, and moves its model toward estimates of its
+    neighbors' models. To keep these estimates up to date, each worker sends the
+    compressed difference between its own model and its neighbors' estimate of that
+    model. This message is then added to the estimate.
 
     Let :math:`X` hold the models, :math:`\hat X` their estimates, and :math:`G` the
     gradients, one worker per row. Let :math:`\gamma` be the learning rate, and
@@ -524,19 +524,20 @@ def beer(
 ) -> Optimizer:
     """BEER: compressed gossip for workers with different data.
 
-    Each worker steps along its tracker, an estimate of the mean gradient, and gossips
-    with compressed messages. As in `dj.dsgt`, gossip averages both the models and the
-    trackers. See `dj.compressed_tracking`.
+    Each worker steps along its tracker, which is its estimate of the mean gradient of
+    all workers. As in `dj.dsgt`, neighbors average both their models and their trackers
+    by gossip. See `dj.compressed_tracking`.
 
-    BEER keeps an approximate copy of each worker's model, and of each worker's tracker.
-    Gossip uses these copies in place of the exact values, as in `dj.choco_sgd`. In each
-    step, a worker sends two compressed differences: its model minus the model's copy,
-    and its tracker minus the tracker's copy. Each message is then added to the matching
-    copy.
+    The messages are compressed, so neighbors know only approximate copies of a worker's
+    model and tracker. Gossip uses these copies in place of the exact values, as in
+    `dj.choco_sgd`. In each step, a worker sends two compressed differences: its model
+    minus the model's copy, and its tracker minus the tracker's copy. Each message is
+    then added to the matching copy.
 
-    In the BEER paper, both copies are still zero in the first round of gossip. In
-    `dj.beer`, the first round uses the compressed initial model as the model's copy,
-    and the compressed first gradient as the tracker's copy.
+    `dj.beer` starts differently from the BEER paper. In the paper, both copies are
+    still zero in the first round of gossip. In `dj.beer`, gossip starts with the
+    compressed initial model as the model's copy, and the compressed first gradient as
+    the tracker's copy.
 
     MoTEF is a variant for noisy gradients. It applies BEER to a moving average of the
     gradients. The last line of the example builds this variant.
@@ -592,12 +593,13 @@ def powersgd(
 ) -> Optimizer:
     """PowerSGD: workers send low-rank approximations of their gradients.
 
-    For each weight matrix, the workers approximate their mean gradient by the product
-    of two matrices with only `rank` columns each. Error feedback adds what this product
-    leaves out to the next gradient. Vectors are sent uncompressed, and so are matrices
-    for which the approximation would save no bytes. The optimizer receives the
-    approximate mean gradient :math:`g`, so any momentum is applied after the averaging.
-    See `dj.error_feedback` and `dj.compression.low_rank`.
+    For each weight matrix, the workers approximate their mean gradient by a product
+    :math:`P Q^T`, where the matrices :math:`P` and :math:`Q` have only `rank` columns.
+    What this product leaves out is called the residual, and is added to the next
+    gradient. Vectors are sent uncompressed, and so are matrices for which the
+    approximation would save no bytes. The optimizer receives the approximate mean
+    gradient :math:`g`, so any momentum is applied after the averaging. See
+    `dj.error_feedback` and `dj.compression.low_rank`.
 
     If `optimizer` is `optax.sgd(0.1, momentum=0.9)`, `dj.powersgd` moves the model
     along that optimizer's momentum :math:`m`. By default, the PowerSGD authors' own
@@ -608,10 +610,9 @@ def powersgd(
         just a learning rate or a schedule.
       rank: Number of columns of the two matrices that approximate a gradient. A higher
         rank usually gives a better approximation, and costs more bytes.
-      feedback: The factor by which the residual decays, in (0, 1]. The residual is what
-        compression has left out so far. In each exchange, a worker multiplies its
-        residual by this factor, and then adds its new gradient. With 1, nothing is
-        discarded.
+      feedback: The fraction of the residual that is kept for the next step, in (0, 1].
+        In each step, a worker multiplies its residual by `feedback`, and then adds its
+        new gradient. With `feedback=1`, nothing is discarded.
       axis_name: Name of the JAX axis that runs over the workers, as in `jax.vmap`.
 
     References:

@@ -111,17 +111,18 @@ def d2(
 ) -> Optimizer:
     r"""D2: gossip with a correction for workers with different data.
 
-    Like `dj.d_psgd`, but with a correction for workers whose data differ. Without the
-    correction, each model drifts toward the optimum of its worker's data. If the
-    optimizer is SGD, the correction prevents this drift.
+    As in `dj.d_psgd`, each worker takes gradient steps, and averages its model with its
+    neighbors' models. If the workers' data differ, each model drifts toward the optimum
+    of its worker's data. D2 adds a correction, which prevents this drift if the
+    optimizer is SGD.
 
     Let :math:`X_t` hold the models and :math:`G_t` the gradients in step :math:`t`, one
     worker per row. Let :math:`W` be the topology's mixing matrix, and :math:`\gamma`
     the learning rate. Each step computes
-    :math:`X_{t+1} = W (2 X_t - X_{t-1} - \gamma (G_t - G_{t-1}))`. If a worker's data
-    add the same bias to two consecutive gradients, this bias cancels in
-    :math:`G_t - G_{t-1}`. See `dj.exact_diffusion`, which also says which topologies
-    work.
+    :math:`X_{t+1} = W (2 X_t - X_{t-1} - \gamma (G_t - G_{t-1}))`. A worker's gradients
+    are biased toward its own data. If this bias is the same in two consecutive steps,
+    it cancels in :math:`G_t - G_{t-1}`. See `dj.exact_diffusion` for details, and for
+    the topologies that D2 accepts.
 
     Two options turn D2 into other published algorithms. With
     `order="combine_then_adapt"`, you get the algorithm named EXTRA. With a `period`
@@ -169,13 +170,13 @@ def dsgt(
     first step, each tracker is the worker's own gradient.
 
     Let :math:`X` hold the models, :math:`Y` the trackers, and :math:`G` the gradients,
-    one worker per row. A prime marks the value in the next step. Let :math:`W` be the
-    topology's mixing matrix, and :math:`\gamma` the learning rate. The models follow
-    :math:`X' = W X - \gamma Y`. The trackers are averaged by gossip, too, and each
-    worker then adds its new gradient minus its previous one: :math:`Y' = W Y + G' - G`.
-    With `order="adapt_then_combine"`, the workers update first and average afterward:
-    :math:`X' = W (X - \gamma Y)` and :math:`Y' = W (Y + G' - G)`. See
-    `dj.track_gradients`.
+    one worker per row. A prime, as in :math:`X'`, marks the value in the next step. Let
+    :math:`W` be the topology's mixing matrix, and :math:`\gamma` the learning rate. The
+    new models are :math:`X' = W X - \gamma Y`. Each worker also averages its tracker
+    with its neighbors' trackers, and then adds its new gradient minus its previous one:
+    :math:`Y' = W Y + G' - G`. With `order="adapt_then_combine"`, the workers update
+    first and average afterward: :math:`X' = W (X - \gamma Y)` and
+    :math:`Y' = W (Y + G' - G)`. See `dj.track_gradients`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -217,15 +218,17 @@ def detag(
 ) -> Optimizer:
     r"""DeTAG: gossip for graphs on which the models need many rounds to agree.
 
-    Each worker steps along its estimate of the mean gradient, and gossips for several
-    rounds per optimizer step. As in `dj.dsgt`, a worker's estimate of the mean gradient
-    is called its tracker. The rounds use accelerated gossip, which is gossip with
-    momentum; see `dj.accelerated_mix`. Let :math:`R` be the argument `rounds`. One
-    optimizer step uses :math:`R` gradients per worker, and :math:`R` rounds of gossip.
-    An iteration is one call of `update`, and :math:`R` iterations form a phase. The
-    parameters change only in the last iteration of a phase. Gradients act with a delay:
-    the gradients from one phase change the parameters only at the end of the next
-    phase. See `dj.accelerated_tracking`.
+    As in `dj.dsgt`, each worker steps along its tracker, which is its estimate of the
+    mean gradient of all workers. For each optimizer step, the workers average their
+    models and their trackers in :math:`R` rounds of gossip, where :math:`R` is the
+    argument `rounds`. The rounds use accelerated gossip, which is gossip with momentum;
+    see `dj.accelerated_mix`.
+
+    One optimizer step also uses :math:`R` gradients per worker, so it takes :math:`R`
+    calls of `update`. Each call is an iteration, and the :math:`R` iterations of one
+    step form a phase. The parameters change only in the last iteration of a phase.
+    Gradients act with a delay: the gradients from one phase change the parameters only
+    at the end of the next phase. See `dj.accelerated_tracking`.
 
     Lu and De Sa, cited below, prove a lower bound on the number of iterations that any
     gossip algorithm needs to reach a given accuracy in the worst case. They also prove
@@ -289,17 +292,17 @@ def defacto(
 
     Before each step, the workers average their gradients exactly, in several gossip
     rounds with specially chosen weights. The topology determines the number :math:`m`
-    of these rounds, and their weight matrices :math:`F_1, \dots, F_m`. Let :math:`X`
-    hold the models and :math:`G` the gradients, one worker per row. With the learning
-    rate :math:`\gamma`, the step is :math:`X \leftarrow X - \gamma F_m \cdots F_1 G`.
+    of these rounds, and the matrices :math:`F_1, \dots, F_m` that hold the weights of
+    each round. Let :math:`X` hold the models and :math:`G` the gradients, one worker
+    per row. With the learning rate :math:`\gamma`, the step is
+    :math:`X \leftarrow X - \gamma F_m \cdots F_1 G`.
 
-    One such step takes several calls of `update`, which are called iterations. The
-    iterations of one step form a phase. The argument `rounds` is the number of
-    gradients that each worker collects in a phase, not the number of gossip rounds. A
-    phase begins with `rounds` iterations in which each worker averages its own
-    gradients, without communicating. In the remaining :math:`m` iterations, the workers
-    perform the gossip rounds, and ignore the gradients that you pass. See
-    `dj.exact_phases`.
+    One such step takes several calls of `update`. Each call is an iteration, and the
+    iterations of one step form a phase. In the first iterations of a phase, each worker
+    collects and averages its own gradients, without communicating. Despite its name,
+    the argument `rounds` sets the number of these first iterations, not the number of
+    gossip rounds. In the remaining :math:`m` iterations, the workers perform the gossip
+    rounds, and ignore the gradients that you pass. See `dj.exact_phases`.
 
     Lu and De Sa, cited below, prove a lower bound on the number of iterations that any
     gossip algorithm needs to reach a given accuracy in the worst case. They designed
@@ -351,8 +354,8 @@ def sgp(
 
     To undo this scaling, each worker keeps one number :math:`w_i`, which starts at 1.
     Gossip scales these numbers in the same way as the models: :math:`w \leftarrow P w`.
-    Each worker divides its model by its :math:`w_i`. The results are the parameters
-    that your program sees and uses to compute the gradients. See `dj.push_sum`.
+    Each worker divides its model by its :math:`w_i`. Your program sees this rescaled
+    model as the worker's parameters, and computes gradients at it. See `dj.push_sum`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -385,15 +388,15 @@ def qg_dsgdm(
 ) -> Optimizer:
     r"""Gossip SGD with a momentum that suits workers with different data.
 
-    Like `dj.d_psgd`, but with a momentum that follows the movement of the worker's
-    model instead of the worker's own gradients. This movement includes the effect of
-    gossip, so it also reflects the data of other workers. The momentum is therefore
-    called "quasi-global".
+    As in `dj.d_psgd`, each worker averages its model with its neighbors' models. The
+    worker's momentum is a moving average of how its model has moved in each step, not
+    of its own gradients. This movement includes the effect of gossip, so it also
+    reflects the data of other workers. The momentum is therefore called "quasi-global".
 
     Let :math:`X` hold the models, :math:`G` the gradients, and :math:`M` the momentum,
-    one worker per row. A prime marks the value in the next step. Let :math:`W` be the
-    topology's mixing matrix, :math:`\gamma` the learning rate, and :math:`\beta` the
-    argument `momentum`. Each step first updates the models:
+    one worker per row. A prime, as in :math:`X'`, marks the value in the next step. Let
+    :math:`W` be the topology's mixing matrix, :math:`\gamma` the learning rate, and
+    :math:`\beta` the argument `momentum`. Each step first updates the models:
     :math:`X' = W (X - \gamma (\beta M + G))`. It then updates the momentum:
     :math:`M' = \beta M + (1 - \beta) (X - X') / \gamma`. As with ordinary momentum, the
     steps can become about :math:`1 / (1 - \beta)` times as long as those of plain SGD

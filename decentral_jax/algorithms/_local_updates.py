@@ -94,18 +94,18 @@ def scaffold(
 ) -> Optimizer:
     r"""SCAFFOLD: Local SGD with a correction for workers with different data.
 
-    Like `dj.local_sgd`, but each worker adds a correction to its local steps, to keep
-    its model near the other models. If the workers' data differ, the models drift
-    apart, each toward the optimum of its worker's data. The correction is designed to
-    counter this drift when the optimizer is SGD.
+    As in `dj.local_sgd`, the workers take local steps, and average their models every
+    `period` steps. If the workers' data differ, the models drift apart, each toward the
+    optimum of its worker's data. Each worker therefore adds a correction to its local
+    steps. The correction is designed to counter the drift when the optimizer is SGD.
 
-    Let :math:`x_i` be the model of worker :math:`i`. This worker's correction
-    :math:`c_i` starts at 0, and is added to the optimizer's update. Each exchange sets
-    :math:`c_i \leftarrow c_i + (\bar x - x_i) / H`, where :math:`\bar x` is the mean of
-    the models, and :math:`H` is the period. The correction is computed from earlier
-    steps, so its size scales with the learning rate of those steps. If the learning
-    rate changes much from one period to the next, the correction becomes inaccurate.
-    See `dj.exact_diffusion`.
+    The correction :math:`c_i` of worker :math:`i` starts at 0, and is added to the
+    optimizer's update in every step. It changes only at exchanges:
+    :math:`c_i \leftarrow c_i + (\bar x - x_i) / H`. Here, :math:`x_i` is the worker's
+    model before the averaging, :math:`\bar x` is the mean of the models, and :math:`H`
+    is `period`. The correction is computed from earlier steps, so its size scales with
+    the learning rate of those steps. If the learning rate changes much from one period
+    to the next, the correction becomes inaccurate. See `dj.exact_diffusion`.
 
     In this version of SCAFFOLD, all workers take part in every exchange. To exchange
     with neighbors only, replace `dj.scaffold` with `dj.d2(..., period=period)`. If your
@@ -149,13 +149,13 @@ def k_gt(
     to keep its model near the other models. If the workers' data differ, the models
     drift apart, each toward the optimum of its worker's data. The correction is
     designed to counter this drift when the optimizer is SGD. At each exchange,
-    neighbors also tell each other how far their models have moved during the period.
-    Each worker adjusts its correction to bring its own movement closer to that of its
-    neighbors.
+    a worker sends its neighbors both its model and the model's movement since the last
+    exchange. Each worker then adjusts its correction to bring its own movement closer
+    to that of its neighbors.
 
-    `dj.d2` also corrects the drift. With the same `period`, it sends half as many bytes
-    as K-GT. However, K-GT accepts more topologies, such as graphs that are directed or
-    that change from round to round. See `dj.local_tracking`.
+    `dj.d2` also corrects the drift, and sends half as many bytes as K-GT with the same
+    `period`. However, K-GT accepts more topologies, such as graphs that are directed
+    or that change from round to round. See `dj.local_tracking`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -194,11 +194,10 @@ def slowmo(
 ) -> Optimizer:
     r"""SlowMo: local steps, and an outer step with momentum after each period.
 
-    Every `period` steps, the workers compute the mean change of their models, and use
-    it for an outer step of SGD with momentum. Let :math:`z` be the common model from
-    which the period began, and :math:`\bar x` the mean of the workers' models when the
-    period ends. Let :math:`\gamma` be the mean learning rate of the period's local
-    steps. The outer step first updates its momentum :math:`u`:
+    In each period, the workers start from a common model :math:`z`, and take `period`
+    local steps. Let :math:`\bar x` be the mean of their models after these steps, and
+    :math:`\gamma` the mean learning rate of these steps. One step of SGD with momentum,
+    the outer step, then updates :math:`z`. The outer step first updates its momentum:
     :math:`u \leftarrow \beta u + (z - \bar x) / \gamma`. It then updates the common
     model: :math:`z \leftarrow z - \alpha \gamma u`. Here, :math:`\alpha` is
     `slow_rate`, and :math:`\beta` is `slow_momentum`. See `dj.average_parameters`.
@@ -215,8 +214,8 @@ def slowmo(
       period: Number of steps between two exchanges.
       slow_momentum: :math:`\beta`, the momentum of the outer step, in [0, 1).
       slow_rate: :math:`\alpha`, the learning rate of the outer step. You can also pass
-        a schedule. It advances with every call of `update`, not only with the outer
-        steps.
+        a schedule. The schedule advances in every call of `update`, not once per outer
+        step.
       learning_rate: If `optimizer` is an optax optimizer that contains a learning rate
         schedule, pass the same schedule here.
       fragments: Number of parts into which the model is divided. Each part is exchanged
@@ -279,10 +278,10 @@ def diloco(
 ) -> Optimizer:
     r"""DiLoCo: local steps, and an outer optimizer for the workers' mean change.
 
-    Every `period` steps, a second optimizer, the outer optimizer, uses the workers'
-    mean change to update the common model. Let :math:`z` be the common model from which
-    the period began. The workers compute the difference between :math:`z` and the mean
-    of their models. The outer optimizer treats this difference as a gradient:
+    The workers start from a common model :math:`z`, and take `period` local steps. They
+    then compute the difference between :math:`z` and the mean of their models. A second
+    optimizer, the outer optimizer, treats this difference as a gradient, and updates
+    the common model:
     :math:`z \leftarrow z + \mathrm{outer}(z - \frac1n \sum_i x_i)`. Here, :math:`x_i`
     is the model of worker :math:`i`, and :math:`n` is the number of workers. All
     workers then continue from the new :math:`z`. In the paper, workers run AdamW, and a
@@ -306,19 +305,21 @@ def diloco(
         By default, all workers average together.
       fragments: Number of parts into which the model is divided. Each part is exchanged
         in a different step of the period, which lowers the peak traffic.
-      delay: After sending the model or a part of it, the workers keep training for this
-        many steps before they adopt the new :math:`z`. By default, the new :math:`z`
-        overwrites what the workers have learned in these steps. To keep some of that
-        progress, set `blend`. Only the first of these steps can overlap with the
-        transfer, because that step waits for the transfer to end. A `delay` above 1
+      delay: After an exchange begins, the workers keep training for this many steps
+        before they adopt the new :math:`z`. By default, the new :math:`z` overwrites
+        what the workers have learned in these steps. To keep some of that progress, set
+        `blend`. The first step of the delay does not end until the network transfer has
+        finished, so only that step can overlap with the transfer. A `delay` above 1
         therefore saves no more waiting time than a `delay` of 1. `delay` must be less
         than `period // fragments`.
-      blend: A weight in [0, 1]. When the new common model :math:`z` arrives, each
-        worker continues from `blend * params + (1 - blend) * z`. With 0, the common
-        model replaces the worker's parameters completely.
-      exchange: A transformation that averages the workers' changes, and so replaces the
-        all-reduce. For example, pass `dj.error_feedback(compressor)`. You cannot
-        combine `exchange` with `topology` or `wire_dtype`.
+      blend: The weight of a worker's own parameters, in [0, 1]. When the new common
+        model :math:`z` arrives, each worker continues from
+        `blend * params + (1 - blend) * z`. With 0, the common model replaces the
+        worker's parameters completely.
+      exchange: A transformation that averages the changes of the workers' models, in
+        place of the default all-reduce. For example, pass
+        `dj.error_feedback(compressor)`. You cannot combine `exchange` with `topology`
+        or `wire_dtype`.
       wire_dtype: To send fewer bytes, pass a dtype such as "bfloat16". The workers then
         round their arrays to this dtype before sending them.
       axis_name: Name of the JAX axis that runs over the workers, as in `jax.vmap`.
@@ -370,8 +371,9 @@ def mll_sgd(
 ) -> Optimizer:
     r"""Multi-Level Local SGD: local steps for groups of workers with unequal speeds.
 
-    Workers average their models within groups, called hubs, and less often the hubs
-    gossip with each other. A tick is one call of `update`. The workers of a hub average
+    Workers average their models within groups, called hubs. Less often, the hubs
+    gossip: each hub averages its model with the models of neighboring hubs. Time is
+    counted in ticks, and a tick is one call of `update`. The workers of a hub average
     every `tau` ticks, and the hubs gossip every `q * tau` ticks.
 
     In each tick, worker :math:`i` takes a step with probability :math:`p_i`, and
@@ -388,12 +390,12 @@ def mll_sgd(
         just a learning rate or a schedule.
       hub_topology: The graph that says which hubs gossip with each other.
       tau: The workers of a hub average their models every `tau` ticks.
-      q: Models are averaged between hubs `q` times less often than within a hub.
+      q: The hubs gossip every `q * tau` ticks.
       rates: The probabilities :math:`p_i`, in (0, 1]. Pass one number for all workers,
         or a nested list with one row per hub and one number per worker.
       shares: The fraction of all data that each worker holds, as a nested list with one
-        row per hub. These fractions weight the workers' models in the averages. None
-        means equal fractions.
+        row per hub. When models are averaged, each counts in proportion to its worker's
+        fraction. None means equal fractions.
       seed: Seed for the random choice of which workers take a step in each tick.
       hub_axis: Name of the JAX axis that runs over the hubs.
       worker_axis: Name of the JAX axis that runs over the workers within a hub.
@@ -443,21 +445,21 @@ def hl_sgd(
 ) -> Optimizer:
     r"""Hierarchical Local SGD: averages often within groups, and rarely between them.
 
-    Workers average their models within groups, called hubs, and less often all workers
-    average together. The workers of a hub average every `tau` steps, and all workers
-    average every `q * tau` steps. A hub can be, for example, the devices of one
-    machine. `dj.mll_sgd` is a more general version, in which each hub exchanges only
-    with its neighbors in a graph. See `dj.multi_level`.
+    The workers are divided into groups, called hubs. A hub can be, for example, the
+    devices of one machine. The workers of a hub average their models every `tau` steps,
+    and all workers average together every `q * tau` steps. `dj.mll_sgd` is a more
+    general version, in which each hub exchanges only with its neighbors in a graph. See
+    `dj.multi_level`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
       num_hubs: Number of hubs, which is the size of `hub_axis`.
       tau: The workers of a hub average their models every `tau` steps.
-      q: Models are averaged between hubs `q` times less often than within a hub.
+      q: The workers of all hubs average their models together every `q * tau` steps.
       shares: The fraction of all data that each worker holds, as a nested list with one
-        row per hub. These fractions weight the workers' models in the averages. None
-        means equal fractions.
+        row per hub. When models are averaged, each counts in proportion to its worker's
+        fraction. None means equal fractions.
       hub_axis: Name of the JAX axis that runs over the hubs.
       worker_axis: Name of the JAX axis that runs over the workers within a hub.
 
@@ -491,22 +493,22 @@ def mtgc(
 ) -> Optimizer:
     r"""MTGC: local SGD for groups of workers with different data.
 
-    Like `dj.hl_sgd`, but each local step adds one correction for the drift of the
-    worker and one for the drift of its hub. A hub is a group of workers. As in
-    `dj.hl_sgd`, the workers of a hub average their models every `tau` steps, and all
-    workers average every `q * tau` steps. If the data differ, each worker's model
-    drifts toward the optimum of that worker's data. Likewise, each hub's mean model
-    drifts toward the optimum of that hub's data. The corrections are designed to
-    counter both drifts when the optimizer is SGD. MTGC stands for "multi-timescale
-    gradient correction". See `dj.multi_level_correction`.
+    The workers are divided into groups, called hubs. As in `dj.hl_sgd`, the workers of
+    a hub average their models every `tau` steps, and all workers average every
+    `q * tau` steps. If the data differ, each worker's model drifts toward the optimum
+    of that worker's data. Likewise, each hub's mean model drifts toward the optimum of
+    that hub's data. MTGC adds two corrections to each local step, one for the worker's
+    drift and one for the hub's drift. The corrections are designed for SGD as the
+    optimizer. MTGC stands for "multi-timescale gradient correction". See
+    `dj.multi_level_correction`.
 
     The correction for a worker's drift is updated whenever the workers of its hub
     average their models. This correction restarts from 0 whenever the workers of all
     hubs average together. Until the correction has built up again, part of the worker's
-    drift remains. With `q=1`, all hubs take part in every exchange, so the correction
-    for a worker's drift stays 0, and has no effect.
+    drift remains. With `q=1`, the correction for a worker's drift restarts at every
+    exchange, so it stays 0, and has no effect.
 
-    The corrections are computed from earlier steps, so their size scales with the
+    Both corrections are computed from earlier steps, so their size scales with the
     learning rate of those steps. If the learning rate changes much between two
     exchanges, the corrections become inaccurate.
 
@@ -514,7 +516,7 @@ def mtgc(
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
         just a learning rate or a schedule.
       tau: The workers of a hub average their models every `tau` steps.
-      q: Models are averaged between hubs `q` times less often than within a hub.
+      q: The workers of all hubs average their models together every `q * tau` steps.
       hub_axis: Name of the JAX axis that runs over the hubs.
       worker_axis: Name of the JAX axis that runs over the workers within a hub.
 
