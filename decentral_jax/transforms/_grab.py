@@ -212,10 +212,11 @@ def d_grab(
       num_examples: Number of examples per worker.
       num_workers: Number of workers :math:`n`.
       odd_batches: Whether a worker's batch may have an odd number of examples. With
-        True, a gradient without a partner is paired in the next step. Every step's
-        messages then leave room for one extra pair. In the formulas for the bytes sent,
-        :math:`P` is then `batch_size // 2 + 1`. Here `batch_size` is the number of
-        examples per worker and step.
+        True, a gradient without a partner is paired in the next step of the same epoch.
+        That step can thus have one extra pair, so the messages of every step leave room
+        for one. In the formulas for the bytes sent, :math:`P` is then
+        `batch_size // 2 + 1`. Here `batch_size` is the number of examples per worker
+        and step.
       sketch: If this is a number :math:`k`, a random projection shortens each gradient
         difference to :math:`k` entries before balancing. The projection preserves inner
         products only on average, so the resulting example orders can differ from those

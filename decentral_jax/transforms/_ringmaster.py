@@ -45,11 +45,12 @@ def ringmaster(
     If :math:`\delta \ge R`, the master's parameters and the state of `optimizer` do not
     change.
 
-    Pass the result of `dj.ringmaster` to `dj.asynchronous` or `dj.engine.run`. Ignored
-    gradients count toward the `num_gradients` of `dj.engine.run`. Both functions also
-    include ignored gradients in a gradient's staleness, as recorded in a
-    `dj.traces.Trace`. The staleness is the number of other gradients that have arrived
-    since the worker got its version of the model. It can exceed the delay
+    Pass the result of `dj.ringmaster` to `dj.asynchronous` or `dj.engine.run`. Both
+    functions count every gradient that arrives, even an ignored one. For example,
+    ignored gradients count toward the `num_gradients` of `dj.engine.run`, and toward a
+    gradient's staleness, as recorded in a `dj.traces.Trace`. Unless the trace has
+    artificial delays, the staleness is the number of other gradients that have arrived
+    since the worker got its version of the model. The staleness can exceed the delay
     :math:`\delta`, which includes only applied gradients. In its keyword argument
     `staleness`, `optimizer.update` receives :math:`\delta`, not the recorded staleness.
 

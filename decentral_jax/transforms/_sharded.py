@@ -72,8 +72,9 @@ def sharded(
     `dj.sharded` normally raises an error if its optimizer contains
     `optax.clip_by_global_norm`. It cannot detect this mistake if the clipping covers
     only one array, or is inside `optax.flatten`. The devices then silently clip by
-    different norms. Such clipping also harms any unsplit array that it covers: each
-    device holds a copy of that array, and the copies stop being equal.
+    different norms. If the clipping covers both split and unsplit arrays, it also harms
+    the unsplit ones: each device holds a copy of them, and the different norms make
+    these copies differ.
 
     Raises:
       ValueError: If `dj.Workers` was created without `inner`, or if `specs` does not
