@@ -171,9 +171,10 @@ def def_a_sgd(
     r"""DEF-A: error feedback in which the model to evaluate includes unsent updates.
 
     Training is the same as in `dj.def_sgd`: the workers update a shared model :math:`x`
-    with compressed updates. Worker :math:`i` keeps what compression has left out so far
-    as its residual :math:`e_i`. In DEF-A, `dj.eval_params` returns the shared model
-    with the mean residual of the :math:`n` workers applied:
+    with compressed updates. Worker :math:`i` keeps what it has not sent yet as its
+    residual :math:`e_i`: what compression has left out, and any local steps since the
+    last exchange. In DEF-A, `dj.eval_params` returns the shared model with the mean
+    residual of the :math:`n` workers applied:
     :math:`x - \frac1n \sum_i e_i`. The residuals are subtracted because they point
     uphill, as gradients do. See `dj.error_feedback`.
 

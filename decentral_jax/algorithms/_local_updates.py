@@ -305,13 +305,13 @@ def diloco(
         By default, all workers average together.
       fragments: Number of parts into which the model is divided. Each part is exchanged
         in a different step of the period, which lowers the peak traffic.
-      delay: After an exchange begins, the workers keep training for this many steps
-        before they adopt the new :math:`z`. By default, the new :math:`z` overwrites
-        what the workers have learned in these steps. To keep some of that progress, set
-        `blend`. The first step of the delay does not end until the network transfer has
-        finished, so only that step can overlap with the transfer. A `delay` above 1
-        therefore saves no more waiting time than a `delay` of 1. `delay` must be less
-        than `period // fragments`.
+      delay: After sending the model or a part of it, the workers keep training for this
+        many steps before they adopt the new :math:`z`. By default, the new :math:`z`
+        overwrites what the workers have learned in these steps. To keep some of that
+        progress, set `blend`. The first step of the delay does not end until the
+        network transfer has finished, so only that step can overlap with the transfer.
+        A `delay` above 1 therefore saves no more waiting time than a `delay` of 1.
+        `delay` must be less than `period // fragments`.
       blend: The weight of a worker's own parameters, in [0, 1]. When the new common
         model :math:`z` arrives, each worker continues from
         `blend * params + (1 - blend) * z`. With 0, the common model replaces the
@@ -394,8 +394,9 @@ def mll_sgd(
       rates: The probabilities :math:`p_i`, in (0, 1]. Pass one number for all workers,
         or a nested list with one row per hub and one number per worker.
       shares: The fraction of all data that each worker holds, as a nested list with one
-        row per hub. When models are averaged, each counts in proportion to its worker's
-        fraction. None means equal fractions.
+        row per hub. Within a hub, each model counts in proportion to its worker's
+        fraction. In the gossip, hubs with more data get more weight. None means equal
+        fractions.
       seed: Seed for the random choice of which workers take a step in each tick.
       hub_axis: Name of the JAX axis that runs over the hubs.
       worker_axis: Name of the JAX axis that runs over the workers within a hub.

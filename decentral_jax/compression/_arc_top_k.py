@@ -31,7 +31,7 @@ class ArcTopK:
     def average(
         self, key: jax.Array, leaves: Leaves, memory: PyTree, exchange: Exchange
     ) -> tuple[Leaves, Leaves, PyTree]:
-        """Averages the largest rows of each matrix in `leaves` over the workers.
+        """Averages each matrix's rows of largest estimated norm over the workers.
 
         See `Compressor.average` for the arguments and the results.
         """

@@ -150,9 +150,10 @@ class Codec:
 
         The array has the shape and dtype of `like`. The values of `like` do not matter.
 
-        A codec is linear if `compress` and `decompress` are linear functions. For a
-        linear codec, this method must also accept a weighted sum of payloads, such as
-        the mean of all workers' payloads, and `key` is the key that `compress` used.
+        A codec is linear if, for a given PRNG key, `compress` and `decompress` are
+        linear functions, up to rounding. For a linear codec, this method must also
+        accept a weighted sum of payloads, such as the mean of all workers' payloads,
+        and `key` is the key that `compress` used.
 
         If the codec is not linear, `key` is None. With such a codec, each worker
         compresses with its own key, which is not sent with the payload. If `decompress`

@@ -181,8 +181,8 @@ def bidirectional(codec: Codec, back: Codec | None = None) -> Bidirectional:
     Args:
       codec: :math:`C`, the codec for the updates, such as `chunked_top_k` or `sign`. Do
         not pass a codec that compresses with a linear function, such as `random_block`.
-        Such a linear codec does not need `bidirectional`, because an all-reduce can
-        average the compressed arrays directly.
+        Such a linear codec (see `Codec`) does not need `bidirectional`, because an
+        all-reduce can average the compressed arrays directly.
       back: :math:`C'`, the codec for the means. Defaults to `codec`.
 
     Raises:

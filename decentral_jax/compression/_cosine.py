@@ -43,8 +43,9 @@ class CosineTopK(Codec):
         """Returns the largest coefficients of a cosine transform of `x`.
 
         Each rectangular tile of `x` is transformed separately. The result holds the
-        coefficients' positions, packed in bytes, and their values. A position takes as
-        few bits as possible, such as 12 bits for a tile of 64 by 64.
+        coefficients' positions, packed in bytes, and their values. A position takes
+        just enough bits to identify an entry of a tile, such as 12 bits for a tile of
+        64 by 64.
         """
         tiles = _Tiles(x.shape, self.tile)
         return self._selection(tiles).compress(key, tiles.frequencies(x))

@@ -94,7 +94,8 @@ class LowRank:
 
         The leaf `x` is treated as the matrix `x.reshape(-1, x.shape[-1])`. The argument
         `right` is the current guess for the right factor. The equations of `low_rank`
-        call this guess :math:`Q`.
+        call this guess :math:`Q`. The result is this worker's contribution to the left
+        factor.
         """
         return _times(_matrix(x, right), right)
 
@@ -103,7 +104,8 @@ class LowRank:
 
         The leaf `x` is treated as the matrix `x.reshape(-1, x.shape[-1])`. The argument
         `left` has already been averaged over the workers, and has orthonormal columns.
-        The equations of `low_rank` call it :math:`\hat P`.
+        The equations of `low_rank` call it :math:`\hat P`. The result is this worker's
+        contribution to the right factor.
         """
         return _times(_matrix(x, left).mT, left)
 
