@@ -57,9 +57,10 @@ def eval_params(
 
     If each worker has several devices, a checksum needs extra communication among these
     devices. In that case, `eval_params` computes checksums only for the leaves that you
-    have excluded from the algorithm, for example with `optax.masked`, because these
-    leaves are likely to be frozen. All other floating-point leaves are sent and
-    averaged, even if they are equal on all workers.
+    have excluded from an algorithm of this library, for example by wrapping
+    `dj.local_sgd` in `optax.masked`, because these leaves are likely to be frozen. All
+    other floating-point leaves are sent and averaged, even if they are equal on all
+    workers.
 
     Args:
       opt_state: The optimizer state, as `init` and `update` return it. For an

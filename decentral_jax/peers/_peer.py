@@ -116,11 +116,11 @@ class Peer:
         each connected neighbor, it uses the latest model that has arrived.
       timeout: Seconds to wait for a neighbor that is connected, but sends no model. A
         slow transfer does not cause a timeout, as long as data keeps arriving. If this
-        peer has computed for longer than `timeout` in the current step, that computing
-        time replaces `timeout`. For example, after computing for 30 seconds, the peer
-        waits up to 30 seconds, even with `timeout=10`. With `outer`, the computing time
-        includes all local steps since the previous exchange. Once a neighbor has timed
-        out, later steps do not wait for it until it responds again.
+        peer has computed for longer than `timeout` between `start` and `mixed`, that
+        computing time replaces `timeout`. For example, after computing for 30 seconds,
+        the peer waits up to 30 seconds, even with `timeout=10`. With `outer`, the
+        computing time also includes all local steps since the previous exchange. Once a
+        neighbor has timed out, later steps do not wait for it until it responds again.
       meet: Maximum number of seconds that the constructor waits for all neighbors to
         connect.
       record: Folder in which the peer logs which neighbors' models it has used in each

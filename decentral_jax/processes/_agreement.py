@@ -64,8 +64,8 @@ def initialize(timeout: float | None = None, **options: Any) -> None:
     If one process calls `Workers.gather`, or a function compiled by `Workers.spmd`, all
     other processes must make the same call. If one process waits in such a call, and
     another does not make the call within `timeout` seconds, the job ends. If the
-    missing process has already reached the end of its script, the job ends after at
-    most 30 seconds, even with a longer `timeout`.
+    missing process has already reached the end of its script, the job waits at most 30
+    seconds for it, even with a longer `timeout`.
 
     To connect the processes, this function calls `jax.distributed.initialize`, which
     installs JAX's own handler for the signal SIGTERM. If you call `dj.initialize` from

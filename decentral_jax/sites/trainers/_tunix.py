@@ -26,8 +26,8 @@ def tunix(store: Any, *, hooks: Any = None, **options: Any) -> Any:
       store: The bucket or folder of the run, as in `dj.sites.Site`.
       hooks: Your own `TrainingHooks`, if you have any. A trainer accepts only one
         `TrainingHooks` object, so the hooks that this function returns also call yours.
-      **options: Further arguments of `dj.sites.Site`. Leave out `num_steps`. Instead,
-        you must set `max_steps` in the trainer's configuration.
+      **options: Further arguments of `dj.sites.Site`. Leave out `num_steps`. The site
+        takes it from `max_steps` in the trainer's configuration, which you must set.
     """
     check_options(store, options)
     return _Hooks(store, hooks, options)
