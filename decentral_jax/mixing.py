@@ -84,9 +84,10 @@ def mix(
 
     With `active`, some workers can skip the round. Let :math:`a_i` be 1 if worker
     :math:`i` takes part, and 0 if it is missing. A missing worker's tree does not
-    change. Its neighbors use their own trees in place of the missing tree. If you pass
-    `active`, :math:`W` must be symmetric, so that the round preserves the mean over all
-    workers. With `active`, the round computes
+    change. When a neighbor of that worker computes its average, the neighbor uses its
+    own tree in place of the missing worker's tree. If you pass `active`, :math:`W` must
+    be symmetric, so that the round preserves the mean over all workers. With `active`,
+    the round computes
 
     .. math:: x_i \leftarrow x_i + a_i \sum_j W_{ij} a_j (x_j - x_i)
 

@@ -43,9 +43,9 @@ class Run(NamedTuple):
     # The loss and metrics by name, if you passed `has_aux=True`. Each is an array
     # [K, ...] with one row per applied gradient.
     metrics: dict[str, np.ndarray]
-    # For each applied gradient, the worker that sent it, and its staleness: by how many
-    # updates it was out of date. To replay the run, pass the trace to
-    # `dj.asynchronous`. The trace is None with `synchronous=True`.
+    # Records which worker sent each applied gradient, and the gradient's staleness: the
+    # number of updates by which it was out of date. To replay the run, pass the trace
+    # to `dj.asynchronous`. The trace is None with `synchronous=True`.
     trace: Trace | None
     # For each applied gradient, which batch it was computed on, as an index into its
     # worker's sequence of batches. The shape is [K].

@@ -34,10 +34,12 @@ def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topol
 
     With the default `min_eigenvalue`, :math:`\lambda_n` can be near -1. The workers'
     values can then oscillate around their mean from round to round. This oscillation
-    does no harm in `dj.mix` or `dj.accelerated_mix`. It also does no harm in
-    `dj.d_psgd` if you pass `order="adapt_then_combine"`, which puts gossip after the
-    optimizer's step. In other cases, you may need a larger `min_eigenvalue`:
+    does no harm in `dj.mix`. It also does no harm in `dj.d_psgd` if you pass
+    `order="adapt_then_combine"`, which puts gossip after the optimizer's step. In other
+    cases, you may need a larger `min_eigenvalue`:
 
+    - `dj.accelerated_mix` still converges if :math:`\lambda_n` is near -1, but its
+      first rounds can move the values further from their mean.
     - By default, `dj.d_psgd` gossips before the optimizer's step. This order needs a
       very small learning rate :math:`\gamma` if :math:`\lambda_n` is near -1. For
       example, with plain SGD and the loss :math:`x^2 / 2` on every worker, training

@@ -47,8 +47,8 @@ def adaptive_momentum(
     true gradient. If the optimizer used the mean gradient of all workers, which has
     less noise, its steps would make more progress. Averaging the changes after the
     local steps reduces the noise, but does not undo the shrinking. To make up for the
-    shrinking, this transformation gradually enlarges the mean change over several
-    exchanges.
+    shrinking, this transformation adds an extra update to the mean of the workers'
+    changes. Momentum spreads that extra update over several exchanges.
 
     The argument `exchange` is a transformation that averages the changes over the
     workers. Let :math:`\bar d` be the mean change that it returns. The agreement
