@@ -26,11 +26,11 @@ def apam(
 ) -> Optimizer:
     r"""APAM: asynchronous training with AMSGrad, a variant of Adam.
 
-    One central optimizer, the master, sends the model to the workers, which compute
-    gradients for it. The master applies these gradients one at a time, even if a
-    gradient is out of date. A worker's gradient is out of date if the master has taken
-    a step since it sent the model to that worker. The master runs `dj.amsgrad`. To give
-    the master another optimizer, use `dj.asynchronous`.
+    One central optimizer, the master, applies the workers' gradients one at a time,
+    even if a gradient is out of date. Each worker computes its gradient for a model
+    that the master has sent it. The gradient is out of date if the master has taken a
+    step since then. The master runs `dj.amsgrad`. To give the master another optimizer,
+    use `dj.asynchronous`.
 
     Both `dj.apam` and `dj.asynchronous` only simulate asynchronous training. In each
     call of `update`, every worker computes a gradient, but the master applies the

@@ -105,13 +105,13 @@ def def_sgd(
 ) -> Optimizer:
     r"""DEF: error feedback that computes gradients at a shifted copy of the model.
 
-    As in `dj.ef_sgd`, the workers update a shared model :math:`x` with compressed
-    updates. Worker :math:`i` keeps what compression has left out so far as its residual
-    :math:`e_i`. In DEF, the worker computes its gradient at :math:`x - \lambda e_i`, as
-    if a fraction :math:`\lambda` of its residual had already been applied to the model.
-    The argument `detach` sets :math:`\lambda`. DEF stands for "detached error
-    feedback", because the point :math:`x - \lambda e_i` is detached from the shared
-    model. See `dj.error_feedback`.
+    Each worker computes its gradient as if part of its unsent updates had already been
+    applied to the model. As in `dj.ef_sgd`, the workers update a shared model :math:`x`
+    with compressed updates. Worker :math:`i` keeps what compression has left out so far
+    as its residual :math:`e_i`. The worker computes its gradient at
+    :math:`x - \lambda e_i`, where :math:`\lambda` is the argument `detach`. DEF stands
+    for "detached error feedback", because the point :math:`x - \lambda e_i` is detached
+    from the shared model. See `dj.error_feedback`.
 
     With a `period` above 1, the workers take local steps between exchanges. The shared
     model :math:`x` changes only at exchanges, and each worker then continues from
@@ -170,13 +170,14 @@ def def_a_sgd(
 ) -> Optimizer:
     r"""DEF-A: error feedback in which the model to evaluate includes unsent updates.
 
-    Training is the same as in `dj.def_sgd`: the workers update a shared model :math:`x`
+    Training is the same as in `dj.def_sgd`, but the model to evaluate also includes the
+    updates that have not been sent yet. The workers update a shared model :math:`x`
     with compressed updates. Worker :math:`i` keeps what it has not sent yet as its
     residual :math:`e_i`: what compression has left out, and any local steps since the
     last exchange. In DEF-A, `dj.eval_params` returns the shared model with the mean
-    residual of the :math:`n` workers applied:
-    :math:`x - \frac1n \sum_i e_i`. The residuals are subtracted because they point
-    uphill, as gradients do. See `dj.error_feedback`.
+    residual of the :math:`n` workers applied: :math:`x - \frac1n \sum_i e_i`. The
+    residuals are subtracted because they point uphill, as gradients do. See
+    `dj.error_feedback`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -371,13 +372,13 @@ def cser(
 ) -> Optimizer:
     """CSER: workers average part of each update, and apply the rest locally.
 
-    In each step, the workers compress their updates, and apply the mean of the results.
-    A worker also applies the unsent part of its update, but only to its own model.
-    These unsent parts add up over the steps, and their sum is called the worker's
-    error. Every `period` steps, the workers also compress and exchange their errors.
-    Each worker then subtracts its own compressed error from its model, and adds the
-    mean of all compressed errors. This exchange is called a reset, and CSER stands for
-    "communication-efficient SGD with error reset". See `dj.error_reset`.
+    The workers average a compressed part of their updates, and each worker applies the
+    unsent part of its update only to its own model. These unsent parts add up over the
+    steps, and their sum is called the worker's error. Every `period` steps, the workers
+    also compress and exchange their errors. Each worker then subtracts its own
+    compressed error from its model, and adds the mean of all compressed errors. This
+    exchange is called a reset, and CSER stands for "communication-efficient SGD with
+    error reset". See `dj.error_reset`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -525,9 +526,10 @@ def beer(
 ) -> Optimizer:
     """BEER: compressed gossip for workers with different data.
 
-    Each worker steps along its tracker, which is its estimate of the mean gradient of
-    all workers. As in `dj.dsgt`, neighbors average both their models and their trackers
-    by gossip. See `dj.compressed_tracking`.
+    Each worker steps along its estimate of the mean gradient, and gossips with
+    compressed messages. The estimate is called the worker's tracker. As in `dj.dsgt`,
+    neighbors average both their models and their trackers by gossip. See
+    `dj.compressed_tracking`.
 
     The messages are compressed, so neighbors know only approximate copies of a worker's
     model and tracker. Gossip uses these copies in place of the exact values, as in

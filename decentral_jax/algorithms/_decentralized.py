@@ -111,10 +111,10 @@ def d2(
 ) -> Optimizer:
     r"""D2: gossip with a correction for workers with different data.
 
-    As in `dj.d_psgd`, each worker takes gradient steps, and averages its model with its
-    neighbors' models. If the workers' data differ, each model drifts toward the optimum
-    of its worker's data. D2 adds a correction, which prevents this drift if the
-    optimizer is SGD.
+    Each worker takes gradient steps and gossips, as in `dj.d_psgd`, but adds a
+    correction for differences between the workers' data. Without the correction, each
+    model drifts toward the optimum of its worker's data. If the optimizer is SGD, the
+    correction prevents this drift.
 
     Let :math:`X_t` hold the models and :math:`G_t` the gradients in step :math:`t`, one
     worker per row. Let :math:`W` be the topology's mixing matrix, and :math:`\gamma`
@@ -218,11 +218,12 @@ def detag(
 ) -> Optimizer:
     r"""DeTAG: gossip for graphs on which the models need many rounds to agree.
 
-    As in `dj.dsgt`, each worker steps along its tracker, which is its estimate of the
-    mean gradient of all workers. For each optimizer step, the workers average their
-    models and their trackers in :math:`R` rounds of gossip, where :math:`R` is the
-    argument `rounds`. The rounds use accelerated gossip, which is gossip with momentum;
-    see `dj.accelerated_mix`.
+    Each worker steps along its estimate of the mean gradient, and gossips for several
+    rounds per optimizer step. As in `dj.dsgt`, the estimate is called the worker's
+    tracker. For each optimizer step, the workers average their models and their
+    trackers in :math:`R` rounds of gossip, where :math:`R` is the argument `rounds`.
+    The rounds use accelerated gossip, which is gossip with momentum; see
+    `dj.accelerated_mix`.
 
     One optimizer step also uses :math:`R` gradients per worker, so it takes :math:`R`
     calls of `update`. Each call is an iteration, and the :math:`R` iterations of one
@@ -388,10 +389,10 @@ def qg_dsgdm(
 ) -> Optimizer:
     r"""Gossip SGD with a momentum that suits workers with different data.
 
-    As in `dj.d_psgd`, each worker averages its model with its neighbors' models. The
-    worker's momentum is a moving average of how its model has moved in each step, not
-    of its own gradients. This movement includes the effect of gossip, so it also
-    reflects the data of other workers. The momentum is therefore called "quasi-global".
+    Each worker gossips as in `dj.d_psgd`, and its momentum follows the movement of its
+    model instead of its own gradients. This movement includes the effect of gossip, so
+    it also reflects the data of other workers. The momentum is therefore called
+    "quasi-global".
 
     Let :math:`X` hold the models, :math:`G` the gradients, and :math:`M` the momentum,
     one worker per row. A prime, as in :math:`X'`, marks the value in the next step. Let

@@ -94,10 +94,10 @@ def scaffold(
 ) -> Optimizer:
     r"""SCAFFOLD: Local SGD with a correction for workers with different data.
 
-    As in `dj.local_sgd`, the workers take local steps, and average their models every
-    `period` steps. If the workers' data differ, the models drift apart, each toward the
-    optimum of its worker's data. Each worker therefore adds a correction to its local
-    steps. The correction is designed to counter the drift when the optimizer is SGD.
+    The workers average their models every `period` steps, as in `dj.local_sgd`, and
+    each worker adds a correction to its local steps. If the workers' data differ, the
+    models drift apart, each toward the optimum of its worker's data. The correction is
+    designed to counter this drift when the optimizer is SGD.
 
     The correction :math:`c_i` of worker :math:`i` starts at 0, and is added to the
     optimizer's update in every step. It changes only at exchanges:
@@ -194,10 +194,12 @@ def slowmo(
 ) -> Optimizer:
     r"""SlowMo: local steps, and an outer step with momentum after each period.
 
-    In each period, the workers start from a common model :math:`z`, and take `period`
-    local steps. Let :math:`\bar x` be the mean of their models after these steps, and
-    :math:`\gamma` the mean learning rate of these steps. One step of SGD with momentum,
-    the outer step, then updates :math:`z`. The outer step first updates its momentum:
+    Every `period` steps, SGD with momentum updates the common model with the mean
+    change of the workers' models. In each period, the workers start from the common
+    model :math:`z`, and take local steps. Let :math:`\bar x` be the mean of their
+    models after these steps, and :math:`\gamma` the mean learning rate of these steps.
+    One step of SGD with momentum, the outer step, then updates :math:`z`. The outer
+    step first updates its momentum:
     :math:`u \leftarrow \beta u + (z - \bar x) / \gamma`. It then updates the common
     model: :math:`z \leftarrow z - \alpha \gamma u`. Here, :math:`\alpha` is
     `slow_rate`, and :math:`\beta` is `slow_momentum`. See `dj.average_parameters`.
@@ -278,14 +280,14 @@ def diloco(
 ) -> Optimizer:
     r"""DiLoCo: local steps, and an outer optimizer for the workers' mean change.
 
-    The workers start from a common model :math:`z`, and take `period` local steps. They
-    then compute the difference between :math:`z` and the mean of their models. A second
-    optimizer, the outer optimizer, treats this difference as a gradient, and updates
-    the common model:
-    :math:`z \leftarrow z + \mathrm{outer}(z - \frac1n \sum_i x_i)`. Here, :math:`x_i`
-    is the model of worker :math:`i`, and :math:`n` is the number of workers. All
-    workers then continue from the new :math:`z`. In the paper, workers run AdamW, and a
-    period has several hundred steps. See `dj.average_parameters`.
+    Every `period` steps, a second optimizer, the outer optimizer, updates the common
+    model with the mean change of the workers' models. The workers start from the common
+    model :math:`z`, and take local steps. They then compute the difference between
+    :math:`z` and the mean of their models. The outer optimizer treats this difference
+    as a gradient: :math:`z \leftarrow z + \mathrm{outer}(z - \frac1n \sum_i x_i)`.
+    Here, :math:`x_i` is the model of worker :math:`i`, and :math:`n` is the number of
+    workers. All workers then continue from the new :math:`z`. In the paper, workers run
+    AdamW, and a period has several hundred steps. See `dj.average_parameters`.
 
     The example below also shows the main ideas of three variants. In Streaming DiLoCo,
     the workers exchange one part of the model at a time, compress their messages, and
@@ -371,10 +373,11 @@ def mll_sgd(
 ) -> Optimizer:
     r"""Multi-Level Local SGD: local steps for groups of workers with unequal speeds.
 
-    Workers average their models within groups, called hubs. Less often, the hubs
-    gossip: each hub averages its model with the models of neighboring hubs. Time is
-    counted in ticks, and a tick is one call of `update`. The workers of a hub average
-    every `tau` ticks, and the hubs gossip every `q * tau` ticks.
+    Workers average their models within groups, called hubs, and the hubs gossip with
+    each other less often. To gossip, each hub averages its model with the models of
+    neighboring hubs. Time is counted in ticks, and a tick is one call of `update`. The
+    workers of a hub average every `tau` ticks, and the hubs gossip every `q * tau`
+    ticks.
 
     In each tick, worker :math:`i` takes a step with probability :math:`p_i`, and
     otherwise skips the step. You set these probabilities with `rates`. A probability
@@ -446,11 +449,11 @@ def hl_sgd(
 ) -> Optimizer:
     r"""Hierarchical Local SGD: averages often within groups, and rarely between them.
 
-    The workers are divided into groups, called hubs. A hub can be, for example, the
-    devices of one machine. The workers of a hub average their models every `tau` steps,
-    and all workers average together every `q * tau` steps. `dj.mll_sgd` is a more
-    general version, in which each hub exchanges only with its neighbors in a graph. See
-    `dj.multi_level`.
+    Workers average their models often within groups, called hubs, and less often across
+    all hubs. A hub can be, for example, the devices of one machine. The workers of a
+    hub average their models every `tau` steps, and all workers average together every
+    `q * tau` steps. `dj.mll_sgd` is a more general version, in which each hub exchanges
+    only with its neighbors in a graph. See `dj.multi_level`.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass
@@ -494,13 +497,14 @@ def mtgc(
 ) -> Optimizer:
     r"""MTGC: local SGD for groups of workers with different data.
 
-    The workers are divided into groups, called hubs. As in `dj.hl_sgd`, the workers of
-    a hub average their models every `tau` steps, and all workers average every
-    `q * tau` steps. If the data differ, each worker's model drifts toward the optimum
-    of that worker's data. Likewise, each hub's mean model drifts toward the optimum of
-    that hub's data. MTGC adds two corrections to each local step, one for the worker's
-    drift and one for the hub's drift. The corrections are designed for SGD as the
-    optimizer. MTGC stands for "multi-timescale gradient correction". See
+    Workers average their models within and across groups, as in `dj.hl_sgd`, and
+    correct their local steps for differences in the data. The groups are called hubs.
+    The workers of a hub average their models every `tau` steps, and all workers average
+    every `q * tau` steps. If the data differ, each worker's model drifts toward the
+    optimum of that worker's data. Likewise, each hub's mean model drifts toward the
+    optimum of that hub's data. MTGC adds two corrections to each local step, one for
+    the worker's drift and one for the hub's drift. The corrections are designed for SGD
+    as the optimizer. MTGC stands for "multi-timescale gradient correction". See
     `dj.multi_level_correction`.
 
     The correction for a worker's drift is updated whenever the workers of its hub
