@@ -1,11 +1,10 @@
 """Trains with and without pieces of the manual's advice.
 
-`python -m benchmarks.quality.advice` provokes each problem that `cases` lists, and then
+`python -m benchmarks.quality.advice` provokes each problem that `CASES` lists, and then
 applies the remedy that the manual gives. Eight workers train a network with one hidden
 layer on the digits. The benchmark prints the final loss on the training data.
 """
 
-import functools
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -59,21 +58,14 @@ def _compressed_diloco(**options: Any) -> optax.GradientTransformation:
 
 
 def _compressed_peers(laziness: float) -> optax.GradientTransformation:
-    """Simulates the peers only when training begins, because that takes seconds."""
     graph = RING.lazy(laziness)
-    compressor = dj.compression.top_k(ratio=50)
+    trace = dj.peers.simulate(graph, [1.0] * WORKERS, STEPS, staleness=0)
+    return dj.peers.replay(SGD, graph, trace, compressor=dj.compression.top_k(ratio=50))
 
-    @functools.cache
-    def trace() -> dj.peers.Trace:
-        return dj.peers.simulate(graph, [1.0] * WORKERS, STEPS, staleness=0)
 
-    def replay() -> optax.GradientTransformation:
-        return dj.peers.replay(SGD, graph, trace(), compressor=compressor)
-
-    def update_fn(updates, state, params=None):
-        return replay().update(updates, state, params)
-
-    return optax.GradientTransformation(lambda params: replay().init(params), update_fn)
+def _asynchronous(optimizer: Any) -> optax.GradientTransformation:
+    trace = dj.traces.from_speeds([1, 1, 1, 1, 2, 3, 5, 20], num_ticks=STEPS)
+    return dj.asynchronous(optimizer, trace)
 
 
 def _on_plateau(**options: Any) -> optax.GradientTransformation:
@@ -87,96 +79,93 @@ def _send_less(optimizer: Any, ratio: int, different_data: bool) -> Any:
     )
 
 
-def cases() -> dict[str, Case]:
-    """Returns the cases by their names."""
-    trace = dj.traces.from_speeds([1, 1, 1, 1, 2, 3, 5, 20], num_ticks=STEPS)
-    sign = dj.compression.sign()
-    return {
-        "diloco": Case(
-            "dj.diloco with Adam, error feedback, and random_block(16)",
-            "outer=optax.sgd(1.0)",
-            _compressed_diloco(),
-            _compressed_diloco(outer=optax.sgd(1.0)),
-        ),
-        "peers": Case(
-            "peers on ring(8).lazy(0.3) with top_k(ratio=50)",
-            "lazy(0.05)",
-            _compressed_peers(0.3),
-            _compressed_peers(0.05),
-        ),
-        "detag": Case(
-            "dj.detag with one round, at the rate 0.3",
-            "rounds=2",
-            dj.detag(0.3, RING, rounds=1),
-            dj.detag(0.3, RING, rounds=2),
-            own_classes=True,
-        ),
-        "storm": Case(
-            "dj.storm(0.01) before dj.dsgt",
-            'order="adapt_then_combine"',
-            optax.chain(dj.storm(0.01), dj.dsgt(SGD, RING)),
-            optax.chain(dj.storm(0.01), dj.dsgt(SGD, RING, order="adapt_then_combine")),
-            own_classes=True,
-            extra_args=lambda step: {
-                "grad_fn": lambda params: jax.grad(LOSS)(params, step.batch)
-            },
-        ),
-        "d2": Case(
-            "dj.d2 with Adam",
-            "dj.dsgt",
-            dj.d2(ADAM, RING.lazy(0.75)),
-            dj.dsgt(ADAM, RING),
-            own_classes=True,
-        ),
-        "absences": Case(
-            "dj.choco_sgd with sign(); two workers are missing for 50 steps at a time",
-            "consensus_rate=0.02 in place of 0.2",
-            dj.choco_sgd(SGD, RING, sign, consensus_rate=0.2),
-            dj.choco_sgd(SGD, RING, sign, consensus_rate=0.02),
-            own_classes=True,
-            extra_args=lambda step: {
-                "active": dj.sample_active(step.count // 50, missing=2)
-            },
-        ),
-        "plateau": Case(
-            "reduce_on_plateau with patience=3",
-            "accumulation_size=100",
-            _on_plateau(),
-            _on_plateau(accumulation_size=100),
-            extra_args=lambda step: {"value": dj.average(step.loss)},
-        ),
-        "nan": Case(
-            "dj.send_less with different_data=True and apply_if_finite; "
-            "one worker has a NaN gradient in every 50th step",
-            "dj.zero_nonfinite_updates",
-            _send_less(optax.apply_if_finite(SGD, 5), 30, True),
-            optax.chain(dj.zero_nonfinite_updates(), _send_less(SGD, 30, True)),
-            own_classes=True,
-            is_nan=lambda step: (dj.worker_index() == 3) & (step.count % 50 == 7),
-        ),
-        "drift": Case(
-            "dj.send_less with different_data=True, at the ratio 1,000",
-            "different_data=False",
-            _send_less(SGD, 1000, True),
-            _send_less(SGD, 1000, False),
-            own_classes=True,
-        ),
-        "scale_by_staleness": Case(
-            "dj.scale_by_staleness, with asynchronous workers whose speeds differ "
-            "by up to 20 times",
-            "SGD alone",
-            dj.asynchronous(optax.chain(SGD, dj.scale_by_staleness()), trace),
-            dj.asynchronous(SGD, trace),
-            own_classes=True,
-        ),
-        "ringmaster": Case(
-            "dj.ringmaster with the threshold 8, and the same workers",
-            "SGD alone",
-            dj.asynchronous(dj.ringmaster(SGD, 8), trace),
-            dj.asynchronous(SGD, trace),
-            own_classes=True,
-        ),
-    }
+# Each case is built on demand, because simulating the peers takes seconds.
+CASES: dict[str, Callable[[], Case]] = {
+    "diloco": lambda: Case(
+        "dj.diloco with Adam, error feedback, and random_block(16)",
+        "outer=optax.sgd(1.0)",
+        _compressed_diloco(),
+        _compressed_diloco(outer=optax.sgd(1.0)),
+    ),
+    "peers": lambda: Case(
+        "peers on ring(8).lazy(0.3) with top_k(ratio=50)",
+        "lazy(0.05)",
+        _compressed_peers(0.3),
+        _compressed_peers(0.05),
+    ),
+    "detag": lambda: Case(
+        "dj.detag with one round, at the rate 0.3",
+        "rounds=2",
+        dj.detag(0.3, RING, rounds=1),
+        dj.detag(0.3, RING, rounds=2),
+        own_classes=True,
+    ),
+    "storm": lambda: Case(
+        "dj.storm(0.01) before dj.dsgt",
+        'order="adapt_then_combine"',
+        optax.chain(dj.storm(0.01), dj.dsgt(SGD, RING)),
+        optax.chain(dj.storm(0.01), dj.dsgt(SGD, RING, order="adapt_then_combine")),
+        own_classes=True,
+        extra_args=lambda step: {
+            "grad_fn": lambda params: jax.grad(LOSS)(params, step.batch)
+        },
+    ),
+    "d2": lambda: Case(
+        "dj.d2 with Adam",
+        "dj.dsgt",
+        dj.d2(ADAM, RING.lazy(0.75)),
+        dj.dsgt(ADAM, RING),
+        own_classes=True,
+    ),
+    "absences": lambda: Case(
+        "dj.choco_sgd with sign(); two workers are missing for 50 steps at a time",
+        "consensus_rate=0.02 in place of 0.2",
+        dj.choco_sgd(SGD, RING, dj.compression.sign(), consensus_rate=0.2),
+        dj.choco_sgd(SGD, RING, dj.compression.sign(), consensus_rate=0.02),
+        own_classes=True,
+        extra_args=lambda step: {
+            "active": dj.sample_active(step.count // 50, missing=2)
+        },
+    ),
+    "plateau": lambda: Case(
+        "reduce_on_plateau with patience=3",
+        "accumulation_size=100",
+        _on_plateau(),
+        _on_plateau(accumulation_size=100),
+        extra_args=lambda step: {"value": dj.average(step.loss)},
+    ),
+    "nan": lambda: Case(
+        "dj.send_less with different_data=True and apply_if_finite; "
+        "one worker has a NaN gradient in every 50th step",
+        "dj.zero_nonfinite_updates",
+        _send_less(optax.apply_if_finite(SGD, 5), 30, True),
+        optax.chain(dj.zero_nonfinite_updates(), _send_less(SGD, 30, True)),
+        own_classes=True,
+        is_nan=lambda step: (dj.worker_index() == 3) & (step.count % 50 == 7),
+    ),
+    "drift": lambda: Case(
+        "dj.send_less with different_data=True, at the ratio 1,000",
+        "different_data=False",
+        _send_less(SGD, 1000, True),
+        _send_less(SGD, 1000, False),
+        own_classes=True,
+    ),
+    "scale_by_staleness": lambda: Case(
+        "dj.scale_by_staleness, with asynchronous workers whose speeds differ "
+        "by up to 20 times",
+        "SGD alone",
+        _asynchronous(optax.chain(SGD, dj.scale_by_staleness())),
+        _asynchronous(SGD),
+        own_classes=True,
+    ),
+    "ringmaster": lambda: Case(
+        "dj.ringmaster with the threshold 8, and the same workers",
+        "SGD alone",
+        _asynchronous(dj.ringmaster(SGD, 8)),
+        _asynchronous(SGD),
+        own_classes=True,
+    ),
+}
 
 
 def final_losses(
@@ -213,16 +202,15 @@ def final_losses(
 
 def main() -> None:
     """Runs the benchmark and prints the results."""
-    all_cases = cases()
     parser = command.parser(__doc__)
-    parser.add_argument("--cases", nargs="+", choices=all_cases, default=all_cases)
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
     parser.add_argument("--seeds", type=int, default=3)
     options = parser.parse_args()
     command.allow_many_compilations()
 
     def rows() -> Iterator[list[str]]:
         for name in options.cases:
-            case = all_cases[name]
+            case = CASES[name]()
             without_remedy, with_remedy = (
                 report.spread(final_losses(case, tx, options.seeds), 3)
                 for tx in (case.without_remedy, case.with_remedy)

@@ -5,15 +5,14 @@ import pytest
 
 from benchmarks.quality import advice
 
-CASES = advice.cases()
 # The loss of a model that guesses is ln(10) = 2.3.
 TRAINED = 1.0
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", advice.CASES)
 def test_the_remedy_trains_a_better_model(name, standard_promotion):
-    case = CASES[name]
+    case = advice.CASES[name]()
     (without_remedy,) = advice.final_losses(case, case.without_remedy, seeds=1)
     (with_remedy,) = advice.final_losses(case, case.with_remedy, seeds=1)
     assert with_remedy < TRAINED
