@@ -59,6 +59,10 @@ def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topol
       min_eigenvalue: :math:`m`, a lower bound on the eigenvalues of :math:`W`. The
         bound must be in [-1, 1).
 
+    Raises:
+      ValueError: If `min_eigenvalue` is so close to 1 that the weights round to 0 in
+        float64, and no longer connect the workers.
+
     Example:
       >>> import decentral_jax as dj
       >>> star = dj.topology.star(9)  # whose spectral gap is 0.111
@@ -67,6 +71,7 @@ def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topol
     """
     check_topology(topology, symmetric=True, static=True)
     check_interval("min_eigenvalue", min_eigenvalue, -1.0, 1.0, closed="left")
+    min_eigenvalue = float(min_eigenvalue)
     try:
         import cvxpy as cp
     except ImportError as error:
@@ -81,15 +86,23 @@ def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topol
     weights, factor = cp.Variable(len(i), nonneg=True), cp.Variable()
     rest = np.eye(n) - 1 / n - incidence @ cp.diag(weights) @ incidence.T
     bounds: list[Any] = [rest << factor * np.eye(n), rest >> -factor * np.eye(n)]
+    # For a bound m > 0, the best weights are 1 - m times those for the bound 0. Solve
+    # for the latter, because the former can be smaller than the solver's accuracy.
     if min_eigenvalue > -1:
-        bounds.append(rest + 1 / n >> min_eigenvalue * np.eye(n))
+        bounds.append(rest + 1 / n >> min(min_eigenvalue, 0) * np.eye(n))
     problem = cp.Problem(cp.Minimize(factor), bounds)
     problem.solve(solver=cp.SCS, eps=1e-6, max_iters=20_000)
     found = np.asarray(weights.value)
     matrix = np.zeros((n, n))
     matrix[i, j] = matrix[j, i] = np.where(found > NEGLIGIBLE, found, 0.0)
+    matrix *= 1 - max(min_eigenvalue, 0)
     name = f"{topology.name}.fastest_mixing"
     fastest = Topology(fill_diagonal(matrix), name)
+    if not fastest.is_connected:
+        raise ValueError(
+            f"min_eigenvalue={min_eigenvalue} leaves {topology!r} weights that round "
+            "to 0, which disconnects the workers: pass a smaller min_eigenvalue."
+        )
     # The solver's inaccuracy can leave a worker a negative weight for its own value, as
     # on a path. Some algorithms refuse that, so avoid it if the gap stays the same.
     excess = np.maximum(matrix.sum(1), 1)

@@ -53,6 +53,23 @@ def test_fastest_mixing_of_an_irregular_graph(lowest):
             assert max(values[-2], -values[0]) > fastest.second_eigenvalue - 1e-5
 
 
+@pytest.mark.parametrize("lowest", [0.0, 0.5, 0.999, 0.9999, 1 - 1e-9])
+@pytest.mark.parametrize("name", RATIO)
+def test_fastest_mixing_with_small_weights(name, lowest):
+    """The bound on the eigenvalues leaves W = I - (1 - lowest) / largest L."""
+    topology, smallest, largest = RATIO[name]
+    fastest = T.fastest_mixing(topology, min_eigenvalue=lowest)
+    room = 1 - lowest
+    assert fastest.spectral_gap / room == pytest.approx(smallest / largest, rel=1e-4)
+    assert (1 - fastest.eigenvalues.min()) / room == pytest.approx(1, rel=1e-4)
+    assert set(fastest.graph.edges) == set(topology.graph.edges)
+
+
+def test_fastest_mixing_refuses_weights_that_round_to_zero():
+    with pytest.raises(ValueError, match=r"min_eigenvalue=0\.9{15} .* pass a smaller"):
+        T.fastest_mixing(T.star(16), min_eigenvalue=1 - 1e-15)
+
+
 @pytest.mark.parametrize("n", [5, 12, 16, 28])
 def test_fastest_mixing_of_a_path_has_no_negative_weights(n):
     """The best weights are 1/2, which the solver can exceed."""
