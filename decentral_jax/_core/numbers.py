@@ -74,6 +74,17 @@ def fitted(value: float | jax.Array, x: jax.Array) -> float | jax.Array:
     return value.astype(x.dtype) if isinstance(value, jax.Array) else value
 
 
+def power_of_two_near(size: jax.Array) -> jax.Array:
+    """Returns a divisor for numbers of about this size, so that their squares fit.
+
+    Division by a power of two does not round. The result and its reciprocal are normal
+    numbers, even if `size` is 0, infinite, or NaN.
+    """
+    info = jnp.finfo(size.dtype)
+    size = jnp.maximum(jnp.fmin(size, 1 / float(info.tiny)), float(info.tiny))
+    return lax.reduce_precision(size, info.nexp, mantissa_bits=0)
+
+
 def saturated(x: jax.Array, dtype: jax.typing.DTypeLike) -> jax.Array:
     """Casts real numbers; finite ones stay finite, and so does what is left of `x`."""
     return _in_range(x, dtype).astype(dtype)

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from decentral_jax._core.checks import check_int
-from decentral_jax._core.numbers import PyTree, wide
+from decentral_jax._core.numbers import PyTree, power_of_two_near, wide
 from decentral_jax.compression._base import Exchange, Leaves, check_ratio, share
 
 
@@ -88,8 +88,12 @@ class ArcTopK:
         a leaf, the compressor passes the mean of the workers' sketches of that leaf.
         Each worker then sends the leaf's rows that have these indices.
         """
-        norms = jnp.square(wide(sketch)).sum(1)
-        return jnp.sort(lax.top_k(norms, share(len(norms), self.ratio))[1])
+        sizes, k = jnp.abs(wide(sketch)), share(len(sketch), self.ratio)
+        # Scale by the k-th largest row. Squares then overflow only in rows that are
+        # certainly selected, and vanish only in rows that are certainly not.
+        scale = power_of_two_near(lax.top_k(sizes.max(1), k)[0].min())
+        norms = jnp.square(sizes / scale).sum(1)
+        return jnp.sort(lax.top_k(norms, k)[1])
 
 
 def _matrix(x: jax.Array) -> jax.Array:

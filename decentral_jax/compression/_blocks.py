@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 
 from decentral_jax._core.checks import check_int
-from decentral_jax._core.numbers import PyTree, wide
+from decentral_jax._core.numbers import PyTree, power_of_two_near, wide
 from decentral_jax.compression._base import Codec, Like
 from decentral_jax.compression._planes import eighths, pack, unpack
 
@@ -50,7 +50,9 @@ class BlockQuantize(Codec):
         if self.bits == 1:
             magnitudes = [total(sizes) / lengths]
         else:
-            is_large = sizes > jnp.sqrt(total(sizes**2) / lengths)
+            # The squares of the sizes themselves could overflow or vanish.
+            scaled = sizes / power_of_two_near(total(sizes))
+            is_large = scaled > jnp.sqrt(total(scaled**2) / lengths)
             num_large = total(is_large.astype(sizes.dtype))
             magnitudes = [
                 total(jnp.where(is_large, 0, sizes))
@@ -105,7 +107,8 @@ def block_quantize(bits: int, *, block: int = 512) -> BlockQuantize:
     block's squared norm with two bits, and about 36% with one bit.
 
     A block of zeros stays zero. An outlier affects only its own block, whereas with the
-    codecs `sign` and `quantize`, it affects the whole leaf.
+    codecs `sign` and `quantize`, it affects the whole leaf. If the magnitudes in a
+    group add up to more than float32 can hold, about 3e38, the group becomes infinite.
 
     With two bits, compression makes a block of 512 float32 entries 15.06 times smaller.
     With one bit, the factor is 30.12.
