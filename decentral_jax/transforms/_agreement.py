@@ -9,7 +9,7 @@ import optax
 
 from decentral_jax._core.checks import check_axis_name, check_weight
 from decentral_jax._core.nnx import values
-from decentral_jax._core.numbers import PyTree, starting_copy, wide, widest
+from decentral_jax._core.numbers import PyTree, starting_copy, weighted, wide, widest
 from decentral_jax._core.states import received_params
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.explicit import for_any_axes
@@ -67,7 +67,11 @@ def measure_agreement(
 
     You can pass `dj.measure_agreement(...)` as the `exchange` of
     `dj.average_parameters`. If you weight the workers, by passing `worker_weight` to
-    `update`, the means and sums in both formulas above use these weights.
+    `update`, the means and sums in both formulas above use these weights. A
+    worker with weight 0 thus does not count. Before compression, each :math:`d_i` is
+    multiplied by its worker's weight, and divided by the mean weight. :math:`e_i` is
+    what remains of these scaled updates, so the formula for the residual also uses the
+    scaled :math:`d_i`.
 
     The agreement is meaningful only if `exchange` returns the same :math:`\bar d` on
     all workers. So do not rely on the agreement with `dj.error_reset`, whose result can
@@ -75,7 +79,8 @@ def measure_agreement(
     0 or a `period` above 1.
 
     The measurement adds an all-reduce of two numbers to each call of `update`. If that
-    call gets `worker_weight`, the measurement also needs an all-reduce of the weights.
+    call gets `worker_weight`, that all-reduce has three numbers, and the measurement
+    also needs an all-reduce of the weights.
 
     You can use `dj.measure_agreement` inside `dj.sharded`, for workers that split their
     parameters over several devices. All parameter arrays must then be split over the
@@ -116,17 +121,29 @@ def measure_agreement(
             )
         trees = updates, residuals, mean
         norms = sum_over_parts(jnp.stack([_squared_norm(x, dtype) for x in trees]))
-        if worker_share is not None:
+        axis = WorkerAxis.bind(axis_name)
+        if worker_share is None:
+            change, residual = axis.mean(norms[:2])
+            scaled_change = change
+        else:
             # The change arrives multiplied by the share, so its squared norm has this
             # factor twice. A weighted mean of the squared norms needs it once.
-            share = jnp.where(worker_share > 0, worker_share, 1).astype(dtype)
-            norms = norms.at[:2].divide(share)
-        change, residual = WorkerAxis.bind(axis_name).mean(norms[:2])
-        change = jnp.where(change == 0, jnp.inf, change)
-        agreement = norms[2] / change
-        return mean, AgreementState(agreement, jnp.sqrt(residual / change), new)
+            share = worker_share.astype(dtype)
+            change = norms[:1] / jnp.where(share > 0, share, 1)
+            # The residual holds the shares of earlier exchanges, which no division can
+            # remove. So it is compared with the change as the exchange gets it.
+            terms = jnp.concatenate([change, weighted(norms[:2], share)])
+            change, scaled_change, residual = axis.mean(terms)
+        agreement = _ratio(norms[2], change)
+        residual = jnp.sqrt(_ratio(residual, scaled_change))
+        return mean, AgreementState(agreement, residual, new)
 
     return for_any_axes(init_fn, update_fn)
+
+
+def _ratio(numerator: jax.Array, denominator: jax.Array) -> jax.Array:
+    """Returns the quotient, or 0 if the denominator is 0."""
+    return numerator / jnp.where(denominator == 0, jnp.inf, denominator)
 
 
 def _residuals(state: optax.OptState, params: PyTree, updates: PyTree) -> list[PyTree]:

@@ -146,3 +146,41 @@ def test_diagnostics_need_exactly_one_measured_exchange():
     with pytest.raises(ValueError, match=r"got 2.*fragments.*part of the state"):
         dj.diagnostics(state)
     assert dj.diagnostics(state[-1].outer[0]) == {"agreement": 0, "residual": 0}
+
+
+def weighted_residual(changes, weights):
+    """Returns the residual after one exchange for each row of weights."""
+    exchange = dj.measure_agreement(dj.error_feedback(TOP))
+    tx = dj.average_parameters(period=1, exchange=exchange)
+
+    def run(change, weights):
+        def step(carry, weight):
+            params, state = carry
+            update, state = tx.update(change, state, params, worker_weight=weight)
+            return (params + update, state), None
+
+        start = jnp.zeros_like(change)
+        (_, state), _ = jax.lax.scan(step, (start, tx.init(start)), weights)
+        return dj.diagnostics(state)["residual"]
+
+    run = jax.vmap(run, (0, 1), axis_name="workers")
+    return run(np.float32(changes), np.float32(weights))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("weight", [0, 1e-30, 1e-8, 1e-4, 0.5, 1, 1e4])
+def test_the_residual_after_a_weight_has_changed(weight):
+    """What a worker holds back stems from its earlier weights."""
+    changes, weights = normal((4, 6)), np.array([[1, 1, 1, 1], [1, 2, 3, weight]])
+    shares, held = weights / weights.mean(1, keepdims=True), np.zeros((4, 6))
+    for share in shares:
+        scaled = share[:, None] * changes
+        held += scaled
+        held[np.arange(4), np.abs(held).argmax(1)] = 0
+    squares = [shares[-1] @ np.sum(x**2, 1) for x in (held, scaled)]
+    close(weighted_residual(changes, weights), np.sqrt(squares[0] / squares[1]))
+
+
+@pytest.mark.slow
+def test_weights_do_not_change_the_residual_of_equal_workers():
+    close(weighted_residual([[3, 4]] * 4, [[0, 1e-4, 1, 9]]), 3 / 5)
