@@ -242,6 +242,8 @@ class CSV(_RowFile):
     If a metric's name begins with `=`, `+`, `-`, or `@`, a spreadsheet program could
     interpret it as a formula. To prevent this, the logger writes an apostrophe before
     the name in the header. A name that is a number, such as `-1`, gets no apostrophe.
+    If you log both `=a` and `'=a`, the column of `=a` is named
+    `'=a (apostrophe added)`, so that the two columns have different names.
 
     Example:
       >>> import tempfile, decentral_jax as dj
@@ -287,26 +289,39 @@ class CSV(_RowFile):
             self._lower_case = True
             header = [name.lower() for name in header]
         self._width = len(header)
-        self._columns = {as_text(name): i for i, name in enumerate(header)}
+        cells = _header_cells(header)
+        self._columns = {cell: i for i, cell in enumerate(cells)}
         self._edited_columns = {self._edited(name): i for i, name in enumerate(header)}
-        return "".join(map(csv_line, [header, *rows]))
+        return "".join(map(csv_line, [cells, *rows]))
 
     def _edited(self, name: str) -> str:
         """Returns a name without what editors and spreadsheets add or remove."""
         name = " ".join(name.lstrip("'").split())
         return name.lower() if self._lower_case else name
 
+    def _header(self, names: list[str]) -> str:
+        """Gives each name a column, and returns the first line of a new file."""
+        cells = _header_cells(names)
+        line = csv_line(cells)
+        columns = {cell: i for i, cell in enumerate(cells)}
+        for place, name in enumerate(names):
+            if _column(name, columns) != place:
+                raise ValueError(
+                    f"each metric needs a column of its own, but {name!r} would share "
+                    "one with another metric: rename it, or use JSONLines."
+                )
+        self._width = len(names)
+        self._columns = columns
+        return line
+
     def _row(self, row: dict[str, float]) -> str:
         if not self._width:
-            lines = csv_line(row) + csv_line(row.values())
-            self._width = len(row)
-            self._columns = {as_text(str(name)): i for i, name in enumerate(row)}
-            return lines
+            return self._header(list(map(str, row))) + csv_line(row.values())
         values: dict[int, float] = {}
         without_column = []
         for key, value in row.items():
             name = str(key)
-            place = self._columns.get(as_text(name))
+            place = _column(name, self._columns)
             if place is None:
                 place = self._edited_columns.get(self._edited(name))
             if place is None or place in values:
@@ -320,6 +335,22 @@ class CSV(_RowFile):
                 "JSONLines."
             )
         return csv_line(values.get(place, "") for place in range(self._width))
+
+
+def _header_cells(names: list[str]) -> list[str]:
+    """Returns the cells of a header. Those of `=a` and `'=a` differ."""
+    taken = {name for name in names if as_text(name) == name}
+    return [_spare_cell(x) if as_text(x) in taken else as_text(x) for x in names]
+
+
+def _spare_cell(name: str) -> str:
+    """Returns the cell of a formula whose usual cell is another metric's name."""
+    return name if as_text(name) == name else f"{as_text(name)} (apostrophe added)"
+
+
+def _column(name: str, columns: Mapping[str, int]) -> int | None:
+    """Returns the place of a metric, given the places of the header's cells."""
+    return columns.get(_spare_cell(name), columns.get(as_text(name)))
 
 
 def _with_spaces(header: list[str], text: str) -> list[str]:

@@ -2,6 +2,7 @@
 
 import csv
 import io
+import itertools
 import json
 import types
 
@@ -62,6 +63,40 @@ def test_every_name_continues_in_its_own_column(tmp_path, is_old):
     written = [*(f"'{name}" for name in FORMULAS), *ODD_NAMES]
     assert header[1:] == [name.replace("\r", "\n") for name in written]
     assert rows == [[str(step), *map(str, metrics.values())] for step in (1, 2, 3)]
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize("names", [*itertools.permutations(["=a", "'=a", "''=a"])])
+def test_names_that_differ_by_an_apostrophe(tmp_path, names, is_old):
+    path, metrics = tmp_path / "a.csv", dict(zip(names, [1.0, 2.0, 3.0], strict=True))
+
+    def log_each(logger, step):
+        for name, value in metrics.items():
+            logger.log(step, {name: value})
+
+    if is_old:
+        path.write_text(f"step,{','.join(names)}\n1,1.0,2.0,3.0\n")
+    else:
+        with dj.metrics.CSV(path) as logger:
+            logger.log(1, metrics)
+            log_each(logger, 1)
+    for step in 2, 3:
+        with dj.metrics.CSV(path, step - 1) as logger:
+            logger.log(step, metrics)
+            log_each(logger, step)
+    header, *rows = cells_of(path)
+    assert header[1:] == ["'=a (apostrophe added)" if x == "=a" else x for x in names]
+    for place, value in enumerate(metrics.values(), start=1):
+        assert {row[place] for row in rows} == {str(value), ""}
+
+
+@pytest.mark.parametrize("names", [(1, "1"), ("=a", "'=a", "=a (apostrophe added)")])
+def test_names_with_the_same_header_are_refused(tmp_path, names):
+    with dj.metrics.CSV(tmp_path / "a.csv") as logger:
+        with pytest.raises(ValueError, match=r"column of its own.*rename"):
+            logger.log(1, dict.fromkeys(names, 0.5))
+        logger.log(1, {"loss": 0.5})
+    assert cells_of(tmp_path / "a.csv") == [["step", "loss"], ["1", "0.5"]]
 
 
 def test_two_metrics_never_share_a_column(tmp_path):
