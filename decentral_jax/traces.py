@@ -18,7 +18,7 @@ from numpy.typing import ArrayLike
 
 from decentral_jax._core.bounded_json import GIB, KIB, LimitError, check_size
 from decentral_jax._core.bounded_npz import open_npz
-from decentral_jax._core.checks import check_int
+from decentral_jax._core.checks import check_int, check_unmasked
 from decentral_jax._core.wording import later_format, suggest_names
 
 __all__ = ["Trace", "from_speeds", "load", "round_robin", "uniform_delay"]
@@ -60,6 +60,7 @@ class Trace:
         n = check_int("num_workers", self.num_workers, minimum=1)
         object.__setattr__(self, "num_workers", n)
         for name in ("workers", "staleness"):
+            check_unmasked(name, getattr(self, name))
             value = np.asarray(getattr(self, name))
             if value.ndim != 1 or value.dtype.kind not in "iu" or not value.size:
                 raise ValueError(
@@ -199,6 +200,7 @@ def from_speeds(
       >>> trace.workers.tolist(), trace.staleness.tolist()
       ([0, 0, 1, 0, 0, 0], [0, 0, 2, 1, 0, 0])
     """
+    check_unmasked("seconds", seconds)
     means = np.asarray(seconds, np.float64)
     valid = np.isfinite(means) & (means > 0)
     if means.ndim != 1 or not means.size or not valid.all():

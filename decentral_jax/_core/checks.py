@@ -293,8 +293,13 @@ def check_arrays(name: str, tree: Any) -> None:
 def check_unmasked(name: str, value: Any, place: str = "the top") -> None:
     """Checks that a value is not a masked array of NumPy that hides entries.
 
-    Conversions drop the mask, so that the hidden values would be used.
+    Conversions drop the mask, so that the hidden values would be used. They also drop
+    the masks of arrays in lists and tuples.
     """
+    if isinstance(value, list | tuple):
+        for i, item in enumerate(value):
+            if isinstance(item, (list, tuple, np.ma.MaskedArray)):
+                check_unmasked(name, item, f"{place.removeprefix('the top')}[{i}]")
     if isinstance(value, np.ma.MaskedArray) and np.count_nonzero(value.mask):
         raise ValueError(
             f"{name} must not hold masked arrays, whose hidden values would be used, "

@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 
+from decentral_jax._core.checks import check_unmasked
 from decentral_jax.communication import Collective
 
 
@@ -55,7 +56,9 @@ class Network:
             )
         between = ~np.eye(n, dtype=bool)
         for name, lowest in (("bandwidth", 1e-300), ("latency", 0.0)):
-            full = np.broadcast_to(np.asarray(getattr(self, name), np.float64), (n, n))
+            value = np.ma.asarray(getattr(self, name), np.float64)
+            check_unmasked(name, value[between] if value.ndim else value)
+            full = np.broadcast_to(np.asarray(value), (n, n))
             if not (full[between] >= lowest).all():
                 kind = "positive" if name == "bandwidth" else "at least 0"
                 raise ValueError(

@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral_jax._core.checks import check_int
+from decentral_jax._core.checks import check_int, check_unmasked
 from decentral_jax.topology._checks import check_topology
 from decentral_jax.topology.core import Topology
 
@@ -45,6 +45,7 @@ def arranged(topology: Topology, seconds: ArrayLike, *, seed: int = 0) -> Topolo
     n = topology.num_workers
     cost = np.array(seconds, np.float64)
     if cost.shape == (n, n):
+        check_unmasked("seconds", np.ma.asarray(seconds)[~np.eye(n, dtype=bool)])
         np.fill_diagonal(cost, 1.0)
     if cost.shape != (n, n) or not (np.isfinite(cost) & (cost > 0)).all():
         raise ValueError(

@@ -14,6 +14,7 @@ from decentral_jax._core.checks import (
     check_interval,
     check_optimizer,
     check_static,
+    check_unmasked,
 )
 from decentral_jax._core.numbers import (
     PyTree,
@@ -369,6 +370,7 @@ def delay_gradients(
       [1.]
     """
     check_static("delay", delay, "integers")
+    check_unmasked("delay", delay)
     delays = np.atleast_1d(np.asarray(delay))
     if delays.dtype.kind not in "iu":
         raise TypeError(f"delay must hold integers, got {delay!r}.")
