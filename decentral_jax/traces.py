@@ -27,6 +27,7 @@ suggest_names(__name__)
 
 _FORMAT = 1  # of the files; those without a number have format 1
 _MAX_BYTES = 2 * GIB  # after decompression
+_MAX_WORKERS = 2**31 - 1  # indices and the saved number are int32
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -58,6 +59,11 @@ class Trace:
 
     def __post_init__(self):
         n = check_int("num_workers", self.num_workers, minimum=1)
+        if n > _MAX_WORKERS:
+            raise ValueError(
+                f"num_workers must be at most {_MAX_WORKERS}, got {n}: number the "
+                "workers consecutively from 0."
+            )
         object.__setattr__(self, "num_workers", n)
         for name in ("workers", "staleness"):
             check_unmasked(name, getattr(self, name))

@@ -30,6 +30,10 @@ ROWS = {
         lambda: Trace([2**32], [0], 1),
         "ValueError: workers | num_workers=1 | got 4294967296",
     ),
+    "a number of workers beyond int32": (
+        lambda: Trace([2**32], [0], 2**33),
+        "ValueError: num_workers | at most 2147483647 | got 8589934592",
+    ),
     "before the start": (
         lambda: Trace([0, 0], [0, 2], 1),
         "ValueError: staleness | tick 1 | 0 to 1 | got 2",
