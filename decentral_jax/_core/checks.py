@@ -101,8 +101,8 @@ def check_interval(
     above = number >= low if closed in ("both", "left") else number > low
     below = number <= high if closed in ("both", "right") else number < high
     if not (math.isfinite(number) and above and below):
-        left = "[" if closed in ("both", "left") else "("
-        right = "]" if closed in ("both", "right") else ")"
+        left = "[" if closed in ("both", "left") and math.isfinite(low) else "("
+        right = "]" if closed in ("both", "right") and math.isfinite(high) else ")"
         raise ValueError(
             f"{name} must lie in {left}{low}, {high}{right}, got {number}: pass a "
             "number in that range."

@@ -80,6 +80,10 @@ ROWS = {
     ),
     "b1": (lambda: dj.amsgrad(0.1, b1=1.0), r"ValueError: b1 | \[0.0, 1.0\) | 1.0"),
     "eps": (lambda: dj.apam(0.1, TWO, eps=-1), "ValueError: eps | -1"),
+    "infinite eps": (
+        lambda: dj.amsgrad(0.1, eps=float("inf")),
+        r"ValueError: eps | \[0.0, inf\) | got inf",
+    ),
     "decay": (
         lambda: dj.amsgrad(0.1, weight_decay=-1),
         "ValueError: weight_decay | -1",
