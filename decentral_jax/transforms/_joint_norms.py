@@ -28,8 +28,12 @@ class _Origin(NamedTuple):
     """What a value is computed from; arrays are given by numbers, or as results."""
 
     arrays: frozenset[object] = frozenset()  # arrays whose entries it depends on
-    norms: frozenset[object] = frozenset()  # arrays of which it depends on a norm
+    norms: frozenset[object] = frozenset()  # arrays of the latest norms in it
     is_joint: bool = False  # whether it depends on one norm of several arrays
+
+    def may_be_packed(self) -> bool:
+        """Returns whether it may hold several arrays; so may a part of a message."""
+        return len(self.arrays) > 1 or not all(isinstance(x, int) for x in self.arrays)
 
 
 class _Origins(Interpreter[_Origin]):
@@ -52,11 +56,15 @@ class _Origins(Interpreter[_Origin]):
         def follow(values, _):
             value = self.depends(values)
             if name in REDUCTIONS:
-                value = value._replace(norms=value.norms | value.arrays)
+                # An earlier norm that has scaled the entries is no part of this one.
+                value = value._replace(norms=value.arrays or value.norms)
+                if not results[0].aval.shape:
+                    # A scalar brings no entries into the arrays that it scales.
+                    value = value._replace(arrays=frozenset())
             elif name in SUMS and not results[0].aval.shape:
                 different = not any(x.norms >= value.norms for x in values)
                 value = value._replace(is_joint=value.is_joint or different)
-            elif name in PARTS and len(value.arrays) > 1:
+            elif name in PARTS and value.may_be_packed():
                 return [value._replace(arrays=frozenset([x])) for x in results]
             return [value] * len(results)
 

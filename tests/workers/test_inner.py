@@ -155,6 +155,27 @@ def test_one_norm_of_several_arrays_is_refused(name, standard_promotion):
         step.eval_shape(params)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [2, 20])
+@pytest.mark.parametrize("name", [n for n, a in ALGORITHMS.items() if a.shape == 8])
+def test_clipping_is_refused_after_any_algorithm(name, count):
+    """Also if the algorithm scales the arrays by one norm, or packs or stacks them."""
+    params = [jax.ShapeDtypeStruct((24, 8), "f4")] * count
+
+    def trace(last):
+        tx = dj.sharded(optax.chain(ALGORITHMS[name].make(0.1), last), P("fsdp"))
+        dj.communication_cost(
+            lambda x: tx.update(x, tx.init(x), x),
+            params,
+            axis_sizes={"workers": 8},
+            inner={"fsdp": 2},
+        )
+
+    trace(optax.scale_by_trust_ratio())  # It has only norms of single arrays.
+    with pytest.raises(ValueError, match="one norm of several arrays"):
+        trace(optax.clip_by_global_norm(1.0))
+
+
 @pytest.mark.parametrize(
     ("optimizer", "shape"),
     [
