@@ -3,15 +3,14 @@
 Both libraries demand the very fields that they have saved, but states have gained some.
 """
 
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import jax
 import numpy as np
 
 from decentral_jax._core.numbers import PyTree
-
-# Fields with arrays that states have gained. What `init` gives them suits an old state.
-NEW_FIELDS = (jax.tree_util.GetAttrKey("excess"),)
+from decentral_jax.transforms import AccumulationState
 
 
 def migrate(saved: PyTree, like: PyTree) -> PyTree:
@@ -44,12 +43,13 @@ def migrate(saved: PyTree, like: PyTree) -> PyTree:
       7
     """
     arrays = {_name(path): x for path, x in jax.tree.leaves_with_path(saved)}
+    new_arrays = set(_new_arrays(like))
     problems = []
 
     def take(path: Any, initial: Any) -> Any:
         name = _name(path)
         if name not in arrays:
-            if not (path and path[-1] in NEW_FIELDS):
+            if name not in new_arrays:
                 problems.append(f"{name} was not saved")
             return initial
         if np.shape(arrays[name]) != np.shape(initial):
@@ -65,6 +65,28 @@ def migrate(saved: PyTree, like: PyTree) -> PyTree:
             "it with the model, the optimizer, and the workers of the saved run."
         )
     return state
+
+
+def _new_arrays(tree: PyTree, path: tuple[Any, ...] = ()) -> Iterator[str]:
+    """Yields the names of the arrays that the states of this library have gained.
+
+    What `init` gives them suits an old state.
+    """
+    for key, child in jax.tree.leaves_with_path(tree, is_leaf=lambda x: x is not tree):
+        if _name(key) == "excess" and _is_accumulation(tree):
+            # In nnx, the array is inside a variable.
+            for rest, _ in jax.tree.leaves_with_path(child):
+                yield _name((*path, *key, *rest))
+        elif key:
+            yield from _new_arrays(child, (*path, *key))
+
+
+def _is_accumulation(node: object) -> bool:
+    """Returns whether a node is the state of `accumulate`."""
+    if isinstance(node, Mapping):
+        # `nnx.state` turns states into mappings, and omits fields without arrays.
+        return {*node, "inner"} == set(AccumulationState._fields)
+    return isinstance(node, AccumulationState)
 
 
 def _name(path: Any) -> str:

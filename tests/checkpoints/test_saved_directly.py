@@ -1,13 +1,15 @@
 """States that programs saved with Flax or Orbax under each release train on."""
 
+import collections
 import tarfile
 from pathlib import Path
 
 import jax
 import numpy as np
+import optax
 import orbax.checkpoint as ocp
 import pytest
-from flax import serialization
+from flax import nnx, serialization
 
 import decentral_jax as dj
 from tests.support import saved_directly
@@ -56,3 +58,38 @@ def test_another_state_is_refused(saved):
         with pytest.raises(ValueError, match=f"{message}.* create it with the model"):
             dj.checkpoints.migrate(content, other)
     assert dj.checkpoints.migrate(content, like).step[0] == 6
+
+
+@pytest.mark.parametrize("fields", ["excess", "micro_step total excess"])
+def test_a_field_of_the_user_is_never_taken_for_a_new_one(fields):
+    kind = collections.namedtuple("Own", fields)
+    saved = {name: 1.0 for name in kind._fields if name != "excess"}
+    with pytest.raises(ValueError, match="excess was not saved"):
+        dj.checkpoints.migrate(saved, kind(**saved, excess=0.0))
+
+
+def test_parameters_in_the_state_of_accumulate_are_not_new():
+    params = collections.namedtuple("Own", "excess")(np.ones(1, "f4"))
+    like = dj.accumulate(optax.sgd(0.1), 2).init(params)
+    with pytest.raises(ValueError, match="but total/excess was not saved:"):
+        dj.checkpoints.migrate({"micro_step": 1}, like)
+
+
+@pytest.mark.parametrize("form", ["optimizer", "state", "dictionary"])
+def test_new_fields_are_known_in_an_nnx_optimizer(form):
+    tx = dj.accumulate(dj.accumulate(optax.sgd(0.1), 2), 2)
+    like = nnx.Optimizer(nnx.Linear(1, 1, rngs=nnx.Rngs(0)), tx, wrt=nnx.Param)
+    like = like if form == "optimizer" else nnx.state(like)
+    like = nnx.to_pure_dict(like) if form == "dictionary" else like
+
+    def by_name(tree):
+        pairs = jax.tree.leaves_with_path(tree)
+        return {
+            jax.tree_util.keystr(k, simple=True, separator="/"): x for k, x in pairs
+        }
+
+    saved = {name: x + 1 for name, x in by_name(like).items() if "excess" not in name}
+    found = by_name(dj.checkpoints.migrate(saved, like))
+    np.testing.assert_equal(
+        jax.device_get(found), jax.device_get(by_name(like) | saved)
+    )
