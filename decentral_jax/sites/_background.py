@@ -116,15 +116,19 @@ class Background:
         if any(x.site == self._name and x.weight > 0 for x in record.changes.values()):
             self.own.accept()
         reason = record.left_out.get(self._name)
+        # Nobody else may have checked a change that is not listed, such as a late one.
+        is_listed = any(x.site == self._name for x in record.changes.values())
+        if not is_listed and not (yield Compute(self.own.is_finite)):
+            reason = "not finite"
         self.has_diverged = reason in ("not finite", "too large")
         logger.info("round %d took %.2f seconds", number, time.monotonic() - start)
-        self._report(record, number)
+        self._report(record, number, reason)
         self._watching = self._driver.start(self._watch())
         self._save_if_due()
 
-    def _report(self, record: Record, number: int) -> None:
+    def _report(self, record: Record, number: int, reason: str | None) -> None:
         """Tells the user if a round has left out this site."""
-        if reason := record.left_out.get(self._name):
+        if reason:
             logger.warning(
                 "round %d leaves out this site's change, which is %s: the site "
                 "continues from the common model. If its optimizer's state has "

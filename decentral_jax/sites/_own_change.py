@@ -45,6 +45,12 @@ class OwnChange:
         """Notes that the change has counted. Otherwise, the old residuals stay."""
         self._residuals, self._next_residuals = self._next_residuals, self._residuals
 
+    def is_finite(self) -> bool:
+        """Returns whether what was sent has a finite distance from the common model."""
+        changes = map(self._difference, self._model.layout.pieces)
+        with np.errstate(all="ignore"):
+            return all(np.isfinite(np.square(x).sum()) for x in changes)
+
     def correction(self, number: int) -> np.ndarray:
         """Returns what to add to `KEPT` times a leaf that has moved since it was sent.
 

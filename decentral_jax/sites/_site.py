@@ -267,8 +267,9 @@ class Site:
         `norm / sqrt(steps)` exceed 20 times the corresponding median. If a site's
         change is left out for being too large or not finite, that site continues from
         the common model. That site also discards the steps that it took while the
-        exchange ran in the background. For damage that the deciding site misses, see
-        the page on :doc:`sites </sites>`.
+        exchange ran in the background. A late site checks its own change for NaN and
+        infinity, with the same consequences. For damage that the deciding site misses,
+        see the page on :doc:`sites </sites>`.
 
         Args:
           params: This site's parameters after the step.

@@ -231,6 +231,23 @@ def test_a_diverged_site_drops_its_steps_during_the_exchange(tmp_path):
         np.testing.assert_array_equal(site.sync(params), [1])
 
 
+@pytest.mark.quick
+@pytest.mark.parametrize("change", [np.nan, np.inf, 1e30, 5.0])
+def test_a_late_site_drops_its_steps_only_if_it_has_diverged(change, tmp_path, caplog):
+    """No other site checks a late change. The norm of 1e30 is not finite in float32."""
+    options = {"period": 2, "grace": 0.0, "outer": "average"}
+    with Site(jnp.zeros(1), tmp_path, overlap=True, poll=60.0, **options) as late:
+        with Site(jnp.zeros(1), tmp_path, **options) as other:
+            other.sync(other.sync(other.params + 1) + 1)
+        params = late.sync(late.sync(late.params) + change)
+        np.testing.assert_array_equal(late.params, [2])
+        has_diverged = change != 5
+        np.testing.assert_array_equal(
+            late.sync(params + 1), [2 if has_diverged else 2.5]
+        )
+    assert ("change, which is not finite" in caplog.text) == has_diverged
+
+
 def test_weights_set_the_shares_and_a_diverged_site_is_told(tmp_path, caplog):
     def train(i):
         with Site(jnp.zeros(2), tmp_path, period=1, quorum=3, outer="average") as site:
