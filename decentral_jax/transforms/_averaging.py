@@ -29,6 +29,7 @@ from decentral_jax._core.numbers import (
 )
 from decentral_jax._core.states import covered
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax.evaluation import evaluated
 from decentral_jax.mixing import average, mix
 from decentral_jax.topology import AnyTopology, check_topology
 from decentral_jax.transforms._agreement import AgreementState
@@ -120,8 +121,14 @@ class ExchangeState(PeriodicAveragingState):
     """
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
-        """Returns `params` unchanged. `dj.eval_params` averages them over workers."""
-        return params
+        """Returns the model that `dj.eval_params` averages over the workers.
+
+        This model is `params`, unless the outer optimizer keeps a separate model for
+        evaluation, as a schedule-free optimizer does.
+        """
+        # Skip the state of `exchange`, which sees the workers' changes, not a model.
+        pairs: Any = self.outer
+        return evaluated([outer for _, outer in pairs], params)
 
 
 def average_parameters(
@@ -224,9 +231,8 @@ def average_parameters(
         optimizer advances once per period, not once per step. The optimizer does not
         receive the keyword arguments that you pass to `update`, because their values
         may differ between workers. If `outer` is a schedule-free optimizer, it keeps a
-        separate model for evaluation. `dj.eval_params` returns that model, with two
-        exceptions. With `exchange`, it returns the mean of the workers' parameters
-        instead. Without `exchange`, it raises an error if `fragments` is above 1.
+        separate model for evaluation. `dj.eval_params` returns that model, or raises an
+        error if `fragments` is above 1.
       topology: Connected graph from `dj.topology`, or a schedule of graphs that are
         used in turn, one per period. Each row and each column of a mixing matrix must
         sum to 1. Negative weights are allowed only if gossip with them cannot move the
