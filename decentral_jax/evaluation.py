@@ -2,7 +2,9 @@
 
 import functools
 import itertools
-from collections.abc import Callable, Sequence
+import logging
+import operator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -19,6 +21,8 @@ from decentral_jax._exchange.explicit import keeps_splits
 from decentral_jax.mixing import average
 
 __all__ = ["consensus_distance", "eval_params"]
+
+logger = logging.getLogger(__name__)
 
 
 def eval_params(
@@ -39,10 +43,12 @@ def eval_params(
 
     The algorithm may be wrapped in `optax.chain`, `optax.masked`, or `optax.partition`.
     If a mask excludes a leaf from the algorithm, that leaf is averaged directly from
-    `params`. To mask your own algorithm that has `evaluation_params`, give its state a
-    field that itself has the structure of the parameters, as a momentum does. Build
-    this field from the parameters that `init` receives. `eval_params` recognizes the
-    excluded leaves by the `optax.MaskedNode` placeholders in that field.
+    `params`. To mask your own algorithm that has `evaluation_params`, keep a tree with
+    the structure of the parameters, such as a momentum, at any depth of its state.
+    Build this tree from the parameters that `init` receives. `eval_params` recognizes
+    the excluded leaves by the `optax.MaskedNode` placeholders in that tree. It ignores
+    the trees of optimizers that your algorithm itself masks. If it finds no tree, it
+    passes all leaves to `evaluation_params`, and logs a warning if any of them changes.
 
     `eval_params` also averages leaves that the workers never exchange during training,
     such as a layer that each worker trains alone. It returns integer leaves unchanged.
@@ -120,13 +126,8 @@ def averaged(
 
 def evaluated(opt_state: optax.OptState, params: PyTree) -> PyTree:
     """Returns the model of one worker to evaluate, before averaging over workers."""
-
-    def is_hidden(node):
-        return _evaluation_of(node) is not None
-
     # One list per hidden model: its leaves, or None for leaves that it does not cover.
-    nodes = jax.tree.leaves(opt_state, is_leaf=is_hidden)
-    models = [_of_part(node, params) for node in nodes if is_hidden(node)]
+    models = list(_hidden_models(opt_state, params))
     # Replace each leaf of params by that of the hidden model that covers it, if any.
     leaves, structure = jax.tree.flatten(params)
     for number, alternatives in enumerate(zip(*models, strict=True)):
@@ -157,9 +158,8 @@ def _left_out(opt_state: optax.OptState, params: PyTree) -> list[bool]:
         ours = ours or type(node).__module__.startswith("decentral_jax.")
         received = None if stands_for_leaves(node) else received_params(node, params)
         if received is None:
-            for child in jax.tree.leaves(node, is_leaf=lambda x: x is not node):
-                if child is not node:
-                    visit(child, ours)
+            for child in _children(node):
+                visit(child, ours)
             return
         for i, out in enumerate(received[1]):
             # Only our states count, so `all_reduce_sgd` with Adam leaves none out.
@@ -197,28 +197,79 @@ def _schedule_free_model(state: optax.OptState, params: PyTree) -> PyTree:
         ) from error
 
 
-def _of_part(hidden: PyTree, params: PyTree) -> list[Any]:
+def _hidden_models(
+    state: optax.OptState, params: PyTree, is_masked: bool = False
+) -> Iterator[list[Any]]:
+    """Yields `_of_part` for each state that has a model for evaluation."""
+    if _evaluation_of(state) is not None:
+        yield _of_part(state, params, is_masked)
+        return
+    is_masked = is_masked or isinstance(state, optax.MaskedState)
+    for child in _children(state):
+        yield from _hidden_models(child, params, is_masked)
+
+
+def _of_part(hidden: PyTree, params: PyTree, is_masked: bool) -> list[Any]:
     """Returns the leaves of the model that one state holds.
 
     `optax.masked`, `partition`, and `multi_transform` pass only some leaves to a
-    transformation, and `optax.MaskedNode` in place of the others. The trees in the
-    state show which leaves the transformation has received. The result has one entry
-    per leaf of `params`, which is None if the state does not cover it.
+    transformation, and `optax.MaskedNode` in place of the others; `is_masked` says
+    whether one of them wraps the state. The result has one entry per leaf of `params`,
+    which is None if the state does not cover it.
     """
-    given, masked = params, [False] * len(jax.tree.leaves(params))
-    for field in jax.tree.leaves(hidden, is_leaf=lambda node: node is not hidden):
-        given, masked = received_params(field, params) or (given, masked)
+    leaves = jax.tree.leaves(params)
+    received = _received_by(hidden, params)
+    given, masked = received or (params, [False] * len(leaves))
     try:
         evaluation = _evaluation_of(hidden)
         assert evaluation is not None
-        model = iter(jax.tree.leaves(evaluation(given)))
+        model = iter(_leaves_like(evaluation(given), given))
     except ValueError as error:
         raise ValueError(
             "params must have the structure of the parameters that the optimizer "
             f"updates, got a structure unlike that in its {type(hidden).__name__}: "
             "pass only these parameters, such as nnx.state(model, optimizer.wrt)."
         ) from error
-    return [None if out else next(model, None) for out in masked]
+    part = [None if out else next(model) for out in masked]
+    # No error, because the mask may exclude nothing.
+    if is_masked and not received and any(map(operator.is_not, part, leaves)):
+        logger.warning(
+            "eval_params cannot tell which parameters a mask excludes from %s, and "
+            "passes all of them to its evaluation_params: in init, add a field with "
+            "the structure of the parameters to this state",
+            type(hidden).__name__,
+        )
+    return part
+
+
+def _received_by(state: PyTree, params: PyTree) -> tuple[PyTree, list[bool]] | None:
+    """Returns `received_params` of a tree that is least deep in a state, if any."""
+    nodes = _children(state)
+    while nodes:
+        for node in reversed(nodes):
+            if received := received_params(node, params):
+                return received
+        # A mask inside the state concerns only the optimizer that it wraps.
+        parents = [x for x in nodes if not isinstance(x, optax.MaskedState)]
+        nodes = [x for y in parents for x in _children(y) if not stands_for_leaves(x)]
+    return None
+
+
+def _leaves_like(model: PyTree, params: PyTree) -> list[Any]:
+    """Returns the model's leaf for each leaf of `params`, or else that leaf itself."""
+    found = dict(jax.tree.leaves_with_path(model))
+    wanted = dict(jax.tree.leaves_with_path(params))
+    if len(found) == len(wanted):
+        return list(found.values())
+    if not (found.keys() < wanted.keys() or found.keys() > wanted.keys()):
+        raise ValueError("the model has other leaves than params")
+    return [found.get(path, leaf) for path, leaf in wanted.items()]
+
+
+def _children(node: PyTree) -> list[PyTree]:
+    """Returns the children of a node; none for a leaf."""
+    children = jax.tree.leaves(node, is_leaf=lambda x: x is not node)
+    return [child for child in children if child is not node]
 
 
 @keeps_splits

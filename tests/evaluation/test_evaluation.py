@@ -1,5 +1,7 @@
 """Evaluation models of algorithms that see only some of the leaves."""
 
+from typing import Any, NamedTuple
+
 import jax
 import jax.numpy as jnp
 import networkx as nx
@@ -267,16 +269,117 @@ def test_a_state_that_evaluates_params_leaves_room_for_a_hidden_model(
     np.testing.assert_allclose(found[0], 2 * TARGETS.mean(0), rtol=1e-5, atol=1e-6)
 
 
-def test_a_schedule_free_outer_optimizer_needs_whole_arrays(standard_promotion):
+@pytest.mark.parametrize("exchange", [None, dj.error_feedback(BLOCK)])
+def test_a_schedule_free_outer_optimizer_needs_whole_arrays(
+    exchange, standard_promotion
+):
     def evaluate(fragments):
         outer = optax.contrib.schedule_free_sgd(0.5, b1=0.5)
-        tx = dj.diloco(0.1, period=2, outer=outer, fragments=fragments)
+        tx = dj.diloco(
+            0.1, period=2, outer=outer, fragments=fragments, exchange=exchange
+        )
         state = tx.init(jnp.zeros(4))
         return LAYOUTS["vmap"](lambda x: dj.eval_params(state, x), N)(TARGETS)
 
     with pytest.raises(TypeError, match="pass fragments=1"):
         evaluate(2)
     np.testing.assert_allclose(evaluate(1)[0], 2 * TARGETS.mean(0), atol=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_masked", [False, True])
+@pytest.mark.parametrize(
+    "outer",
+    [
+        optax.contrib.schedule_free_sgd(0.5, b1=0.5),
+        optax.chain(optax.sgd(1.0), dj.iterate_averaging(0.5)),
+    ],
+    ids=["schedule_free", "iterate_averaging"],
+)
+def test_an_exchange_keeps_the_outer_model(outer, is_masked, standard_promotion):
+    """The exchange is a plain mean here, with a hidden model that must not count."""
+
+    def evaluate(exchange):
+        tx = dj.diloco(0.1, period=2, outer=outer, exchange=exchange)
+        tx = optax.masked(tx, {"backbone": False, "head": True}) if is_masked else tx
+        return train(tx, {"backbone": jnp.ones(2), "head": jnp.zeros(4)}, "vmap")
+
+    expected, params = evaluate(None)
+    hiding = optax.GradientTransformation(OwnState, optax.identity().update)
+    found, _ = evaluate(optax.chain(dj.average_gradients(), hiding))
+    assert np.abs(expected["head"] - params["head"].mean(0)).max() > 1e-3
+    for name, x in expected.items():
+        np.testing.assert_allclose(found[name], x, atol=1e-5)
+
+
+class OwnState(NamedTuple):
+    """A user's state that evaluates twice the parameters that it receives."""
+
+    inner: Any
+
+    def evaluation_params(self, params):
+        return jax.tree.map(lambda x: 2 * x, params)
+
+
+class StoredState(OwnState):
+    """A user's state that stores the model to evaluate."""
+
+    def evaluation_params(self, params):
+        return self.inner["model"]
+
+
+def evaluate_own(init, mask=None):
+    """Returns the evaluated values of two parameters, which are 1 and 3."""
+    tx = optax.GradientTransformation(init, optax.identity().update)
+    tx = tx if mask is None else optax.masked(tx, mask)
+    params = {"a": jnp.ones(1), "b": jnp.full(1, 3.0)}
+    evaluate = jax.vmap(
+        lambda: dj.eval_params(tx.init(params), params),
+        axis_name="workers",
+        in_axes=None,
+        axis_size=1,
+    )
+    return [x.item() for x in jax.tree.leaves(evaluate())]
+
+
+ONLY_A, ONLY_B = {"a": True, "b": False}, {"a": False, "b": True}
+NESTED = {
+    "adam": lambda p: OwnState(optax.adam(0.1).init(p)),
+    "dictionary": lambda p: OwnState({"count": 0, "copies": [p]}),
+    "stored": lambda p: StoredState({"model": jax.tree.map(lambda x: 2 * x, p)}),
+    "after a mask of its own": lambda p: OwnState(
+        (optax.masked(optax.trace(0.9), lambda _: False).init(p), [p])
+    ),
+}
+
+
+@pytest.mark.parametrize("name", NESTED)
+def test_masks_are_found_at_any_depth_of_a_state(name, caplog):
+    assert evaluate_own(NESTED[name]) == [2, 6]
+    assert evaluate_own(NESTED[name], ONLY_A) == [2, 3]
+    assert evaluate_own(NESTED[name], ONLY_B) == [1, 6]
+    assert not caplog.text
+
+
+def test_a_mask_inside_an_algorithm_excludes_nothing_from_it(caplog):
+    inner = optax.masked(optax.adam(0.1), ONLY_B)
+    assert evaluate_own(lambda p: OwnState(inner.init(p))) == [2, 6]
+    assert not caplog.text
+
+
+def test_a_state_that_does_not_show_its_mask_causes_a_warning(caplog):
+    """It is no error, because the result is right if the mask excludes nothing."""
+    assert evaluate_own(lambda _: OwnState(0), {"a": True, "b": True}) == [2, 6]
+    assert "cannot tell which parameters" in caplog.text
+
+
+def test_a_model_with_fewer_leaves_is_matched_by_its_paths():
+    def storing(model):
+        return lambda _: StoredState({"model": model})
+
+    assert evaluate_own(storing({"a": None, "b": jnp.full(1, 6.0)})) == [1, 6]
+    with pytest.raises(ValueError, match="unlike that in its StoredState"):
+        evaluate_own(storing({"c": jnp.ones(1)}))
 
 
 def plain(tx, target):
