@@ -34,6 +34,7 @@ from decentral_jax.mixing import average, mix
 from decentral_jax.topology import AnyTopology, check_topology
 from decentral_jax.transforms._agreement import AgreementState
 from decentral_jax.transforms._checked import check_exchange, checked, states_in
+from decentral_jax.transforms._error_feedback import DetachedState
 from decentral_jax.transforms._fragments import Fragment, check_rows, check_turns
 from decentral_jax.transforms._outer_step import displacement, outer_step
 from decentral_jax.transforms._stacks import Elementwise, Stacks, on_leaves
@@ -260,8 +261,9 @@ def average_parameters(
         the common model minus the worker's model. This difference points uphill, like a
         gradient. With `worker_weight`, the input is already multiplied by the worker's
         weight, and divided by the mean weight of all workers. The transformation must
-        return the same result on all workers. You cannot combine `exchange` with
-        `topology` or `wire_dtype`.
+        return the same result on all workers. If you use `dj.error_feedback`, leave its
+        arguments `detach`, `period`, and `evaluate` at their defaults. You cannot
+        combine `exchange` with `topology` or `wire_dtype`.
       wire_dtype: Dtype of the messages, such as "bfloat16". Without a `topology`, each
         worker rounds its change since the last exchange to this dtype. The mean of the
         changes is computed in at least float32, and is then rounded, too; see
@@ -387,6 +389,20 @@ def _check_exchange(exchange: Any, topology: Any, wire_dtype: Any) -> None:
             )
 
 
+def _check_keeps_no_model(exchange_state: optax.OptState) -> None:
+    """Checks that an exchange does not take its input for updates of the parameters.
+
+    `update` checks this, and not `init`, so that old checkpoints can still be restored.
+    """
+    if states_in(exchange_state, DetachedState):
+        raise ValueError(
+            "exchange must return the mean of the workers' changes, but its "
+            "error_feedback returns a step toward a model of its own: leave detach, "
+            "period, and evaluate of error_feedback at their defaults. With "
+            'optax.inject_hyperparams, pass static_args=("detach", "period", "seed").'
+        )
+
+
 def _exchange(
     exchange: optax.GradientTransformation | None,
     outer: optax.GradientTransformation,
@@ -424,6 +440,8 @@ def _exchange(
                 extra_args["worker_share"] = share
         if exchange is None:
             updates = averaged(updates, params, number, weight)
+        else:
+            _check_keeps_no_model(state[0])
         updates = jax.tree.map(wide, updates)
         # Plain averaging has no common model, and no outer optimizer.
         if params is None:

@@ -560,6 +560,37 @@ def test_multisteps_itself_is_refused_with_a_remedy():
     dj.local_sgd(wrapped.gradient_transformation(), period=2)
 
 
+@pytest.mark.quick
+@pytest.mark.parametrize("wrap", [optax.chain, dj.measure_agreement])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"detach": 0.3},
+        {"detach": jnp.zeros(())},
+        {"period": 2},
+        {"evaluate": "averaged"},
+    ],
+    ids=["detach", "array", "period", "evaluate"],
+)
+def test_an_exchange_with_a_model_of_its_own_is_refused(options, wrap):
+    exchange = wrap(dj.error_feedback(dj.compression.identity(), **options))
+    tx = dj.diloco(0.1, period=1, exchange=exchange)
+    state = tx.init(PARAMS)  # A checkpoint of such a run can be restored.
+    step = nested_vmap(lambda: tx.update(PARAMS, state, PARAMS))
+    with pytest.raises(ValueError, match="leave detach, period, and evaluate"):
+        jax.eval_shape(step)
+
+
+@pytest.mark.slow
+def test_an_exchange_with_injected_feedback_averages_the_changes(x64):
+    """The remedy that the error above gives."""
+    static = ("detach", "period", "seed")
+    inject = optax.inject_hyperparams(dj.error_feedback, static_args=static)
+    exchange = inject(dj.compression.identity(), feedback=0.5)
+    found = run(dj.diloco(0.1, period=3, exchange=exchange))
+    np.testing.assert_allclose(found, run(dj.diloco(0.1, period=3)), atol=1e-12)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 2])
 def test_compressed_displacements(delay):
