@@ -1,59 +1,80 @@
 """What the manual advises after a failure of peers works."""
 
+import runpy
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 import decentral_jax as dj
-from tests.support.peers.together import TARGETS, new_addresses, together
+from tests.support.pages import DOCS, line_of
+from tests.support.peers.together import RING, TARGETS, new_addresses, together
 
-SAVED_STEP = 2000
+# The recipe ends at step 200. From LATE on, it changes a model by about 0.5.
+EARLY = 2
+LATE = 195
+MODELS = {EARLY: np.zeros(3, np.float32), LATE: np.full(3, 100, np.float32)}
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("standard_promotion")
 @pytest.mark.parametrize(
-    ("loads", "expected"),
-    [(lambda step: step < SAVED_STEP, 1.0), (lambda step: step == 0, 0.0)],
-    ids=["if it is later", "only at step 0"],
+    ("saved_step", "neighbor_step"),
+    [(LATE, EARLY), (EARLY, LATE)],
+    ids=["the checkpoint", "the neighbor"],
 )
-def test_a_checkpoint_after_a_neighbor_has_begun_without_one(loads, expected):
-    """The first model is 0, and the saved one is 1."""
-    pair = dj.topology.complete(2)
-    options = {"addresses": new_addresses(2), "timeout": 60.0}
+def test_the_recipe_continues_from_the_later_model(
+    saved_step, neighbor_step, tmp_path, monkeypatch
+):
+    """The recipe restarts as peer 1 while its neighbor, peer 0, is already training."""
+    ocp = pytest.importorskip("orbax.checkpoint")
+    advice = line_of("asynchronous.md", "After a restart, load your checkpoint")
+    assert "if its step is larger than `peer.step`" in advice
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DECENTRAL_JAX_PEERS", ",".join(new_addresses(4)))
+    monkeypatch.setenv("DECENTRAL_JAX_PEER", "1")
+    state = MODELS[saved_step], optax.adam(0.1).init(MODELS[saved_step])
+    with ocp.CheckpointManager(tmp_path / "saved" / "1") as checkpoints:
+        checkpoints.save(saved_step, args=ocp.args.StandardSave(state))
+
     has_stepped = threading.Event()
+    has_begun = threading.Event()
     has_ended = threading.Event()
+    printed = []
 
-    def without_checkpoint():
-        with dj.peers.Peer(jnp.zeros(5), pair, index=0, meet=0.0, **options) as peer:
-            params = peer.params
-            while not has_ended.wait(0.001):
+    def neighbor():
+        params = MODELS[neighbor_step]
+        with dj.peers.Peer(params, RING, index=0, meet=0.0) as peer:
+            peer.step = neighbor_step - 1
+            params = peer.start(params).mixed()
+            has_stepped.set()
+            # Stay at this step until the recipe has chosen its model.
+            assert has_begun.wait(60.0)
+            while peer.step < 200 and not has_ended.wait(0.001):
                 params = peer.start(params).mixed()
-                if peer.step > 1:
-                    has_stepped.set()
-            return peer.finish(params)
+            return params
 
-    def with_checkpoint():
-        assert has_stepped.wait(60.0)
-        with dj.peers.Peer(jnp.zeros(5), pair, index=1, **options) as peer:
-            params = peer.params
-            assert 0 < peer.step < SAVED_STEP
-            if loads(peer.step):
-                peer.step = SAVED_STEP
-                params = jnp.ones(5)
-            for _ in range(5):
-                params = peer.start(params).mixed()
-            has_ended.set()
-            return peer.finish(params)
+    def record(*values):
+        printed.append(values)
+        has_begun.set()
 
     with ThreadPoolExecutor(1) as thread:
-        first = thread.submit(without_checkpoint)
+        of_neighbor = thread.submit(neighbor)
         try:
-            second = with_checkpoint()
+            assert has_stepped.wait(60.0)
+            runpy.run_path(str(DOCS / "recipes/peers_saved.py"), {"print": record})
         finally:
+            has_begun.set()
             has_ended.set()
-    np.testing.assert_array_equal([first.result(), second], expected)
+    (_, first_step), (of_recipe,) = printed
+    assert first_step == pytest.approx(LATE, abs=1)
+    np.testing.assert_allclose(
+        [of_recipe, of_neighbor.result()], [MODELS[LATE]] * 2, atol=1
+    )
 
 
 @pytest.mark.parametrize("ignoring", [(), (0, 2)], ids=str)
@@ -61,6 +82,8 @@ def test_a_wrong_model_reaches_the_last_mean_unless_all_neighbors_ignore_it(
     ignoring, caplog
 ):
     """`radius` does not keep it out."""
+    advice = line_of("asynchronous.md", "To stop averaging with one peer")
+    assert "`peer.ignored.add(3)` in the program of each of its neighbors" in advice
 
     def program(peer, i):
         if i in ignoring:
@@ -71,6 +94,6 @@ def test_a_wrong_model_reaches_the_last_mean_unless_all_neighbors_ignore_it(
     found = together(program, radius=0.01)[:3]
     if ignoring:
         np.testing.assert_allclose(found, [TARGETS[:3].mean(0)] * 3, atol=1e-6)
-        assert "are in a neighbor's Peer.ignored" in caplog.text
+        assert "Peer.ignored" in caplog.text
     else:
         assert np.min(found) > 200
