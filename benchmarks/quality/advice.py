@@ -5,6 +5,7 @@ applies the remedy that the manual gives. Eight workers train a network with one
 layer on the digits. The benchmark prints the final loss on the training data.
 """
 
+import functools
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -168,35 +169,68 @@ CASES: dict[str, Callable[[], Case]] = {
 }
 
 
+@functools.cache
+def examples() -> tuple[np.ndarray, np.ndarray]:
+    """Returns the training images, as rows of 64 pixels, and their labels."""
+    digits = images.load_digits()
+    return digits.x_train.reshape(-1, 64), digits.y_train
+
+
+def shards(own_classes: bool) -> np.ndarray:
+    """Returns the indices of each worker's examples."""
+    _, labels = examples()
+    return images.partition(labels, WORKERS, 0 if own_classes else 100)
+
+
+def draw_indices(
+    steps: int, batch_size: int, own_classes: bool, seed: int
+) -> np.ndarray:
+    """Returns the indices of all batches, shape `[WORKERS, steps, batch_size]`."""
+    rng = np.random.default_rng(seed)
+    return np.array([rng.choice(x, (steps, batch_size)) for x in shards(own_classes)])
+
+
+def initial_params(key: jax.Array) -> optax.Params:
+    """Returns random parameters of `MODEL`."""
+    inputs, _ = examples()
+    return MODEL.init(key, inputs[:1])["params"]
+
+
+def run_steps(
+    step: Callable[[Any, Any, jax.Array], Any], state: Any, indices: jax.Array
+) -> Any:
+    """Returns one worker's state after `step(state, batch, count)` for each batch."""
+    data = jax.tree.map(jnp.asarray, examples())
+
+    def body(state, inputs):
+        count, chosen = inputs
+        return step(state, jax.tree.map(lambda x: x[chosen], data), count), None
+
+    return jax.lax.scan(body, state, (jnp.arange(len(indices)), indices))[0]
+
+
 def final_losses(
     case: Case, tx: optax.GradientTransformation, seeds: int
 ) -> np.ndarray:
     """Trains with each seed, and returns the training losses of `dj.eval_params`."""
-    digits = images.load_digits()
-    examples = jnp.asarray(digits.x_train), jnp.asarray(digits.y_train)
-    parts = images.partition(digits.y_train, WORKERS, 0 if case.own_classes else 100)
 
-    def step(carry, inputs):
-        count, indices = inputs
+    def step(carry, batch, count):
         params, _ = carry
-        batch = jax.tree.map(lambda x: x[indices], examples)
         loss, grads = jax.value_and_grad(LOSS)(params, batch)
         known = Step(count, batch, loss)
         grads = jax.tree.map(lambda g: jnp.where(case.is_nan(known), jnp.nan, g), grads)
-        return apply_gradients(tx, carry, grads, **case.extra_args(known)), None
+        return apply_gradients(tx, carry, grads, **case.extra_args(known))
 
-    def train(key, batches):
-        params = MODEL.init(key, digits.x_train[:1])["params"]
-        carry = params, tx.init(params)
-        (params, opt_state), _ = jax.lax.scan(step, carry, (jnp.arange(STEPS), batches))
-        return LOSS(dj.eval_params(opt_state, params), examples)
+    def train(key, indices):
+        params = initial_params(key)
+        params, opt_state = run_steps(step, (params, tx.init(params)), indices)
+        return LOSS(dj.eval_params(opt_state, params), examples())
 
     train_all = jax.jit(jax.vmap(train, (None, 0), axis_name="workers"))
     losses = []
     for seed in range(seeds):
-        rng = np.random.default_rng(seed)
-        batches = np.array([rng.choice(part, (STEPS, BATCH)) for part in parts])
-        losses.append(train_all(jax.random.key(seed), batches)[0])
+        indices = draw_indices(STEPS, BATCH, case.own_classes, seed)
+        losses.append(train_all(jax.random.key(seed), indices)[0])
     return np.array(losses)
 
 

@@ -5,43 +5,45 @@ import numpy as np
 import optax
 import pytest
 
+from benchmarks.quality.advice import BATCH, LOSS, WORKERS, examples, initial_params
 from decentral_jax import engine
+from tests.support import digits
+from tests.support.pages import line_of
 
-WORKERS = 8
+GRADIENTS = 800
+
+
+def batches(worker):
+    images, labels = examples()
+    rng = np.random.default_rng(worker)
+    while True:
+        chosen = rng.integers(len(images), size=BATCH)
+        yield images[chosen], labels[chosen]
+
+
+def final_loss(rate=0.1, num_gradients=GRADIENTS, **options):
+    result = engine.run(
+        jax.grad(LOSS),
+        initial_params(jax.random.key(0)),
+        batches,
+        optax.sgd(rate),
+        num_gradients=num_gradients,
+        num_workers=WORKERS,
+        devices=jax.devices()[:1],
+        **options,
+    )
+    return digits.loss(result.params)
 
 
 @pytest.mark.slow
-def test_synchronous_runs_need_a_larger_learning_rate():
-    datasets = pytest.importorskip("sklearn.datasets")
-    images, labels = datasets.load_digits(return_X_y=True)
-    images = images.astype(np.float32) / 16
-    labels = labels.astype(np.int32)
-    rng = np.random.default_rng(0)
-    params = [rng.normal(0, 0.1, (64, size)).astype(np.float32) for size in (64, 10)]
+def test_synchronous_runs_need_more_gradients_or_a_larger_learning_rate():
+    advice = line_of("asynchronous.md", "With `synchronous=True`, the master waits")
+    asynchronous = final_loss(max_staleness=WORKERS - 1)
+    assert final_loss(synchronous=True) > 2.5 * asynchronous
 
-    def loss(params, batch):
-        logits = jax.nn.tanh(batch[0] @ params[0]) @ params[1]
-        return optax.softmax_cross_entropy_with_integer_labels(logits, batch[1]).mean()
+    assert "multiply `num_gradients` by `n`" in advice
+    longer = final_loss(num_gradients=WORKERS * GRADIENTS, synchronous=True)
+    assert longer < 1.5 * asynchronous
 
-    def batches(worker):
-        rng = np.random.default_rng(worker)
-        while True:
-            chosen = rng.integers(len(images), size=16)
-            yield images[chosen], labels[chosen]
-
-    def final_loss(rate, **options):
-        result = engine.run(
-            jax.grad(loss),
-            params,
-            batches,
-            optax.sgd(rate),
-            num_gradients=2000,
-            num_workers=WORKERS,
-            devices=jax.devices()[:1],
-            **options,
-        )
-        return loss(result.params, (images, labels))
-
-    asynchronous = final_loss(0.1, max_staleness=WORKERS - 1)
-    assert final_loss(0.1, synchronous=True) > 2.5 * asynchronous
-    assert final_loss(WORKERS * 0.1, synchronous=True) < 1.5 * asynchronous
+    assert "learning rates up to `n` times higher" in advice
+    assert final_loss(rate=WORKERS * 0.1, synchronous=True) < 1.5 * asynchronous

@@ -1,0 +1,58 @@
+"""What the manual advises for projections and for orders of examples works."""
+
+import functools
+import re
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import decentral_jax as dj
+from benchmarks.quality.advice import WORKERS
+from tests.support import digits
+from tests.support.pages import code_in, line_of
+
+
+def test_the_projection_in_the_reference_accepts_a_pytree():
+    (source,) = re.findall(r"An example is\s+`(.*?)`", str(dj.amsgrad.__doc__))
+    scope = {"functools": functools, "jax": jax, "jnp": jnp, "optax": optax}
+    tx = dj.amsgrad(5.0, projection=eval(source, scope))
+    params = {"kernel": jnp.zeros(2), "bias": jnp.zeros(2)}
+    grads = optax.tree.ones_like(params)
+    updates, _ = jax.jit(tx.update)(grads, tx.init(params), params)
+    np.testing.assert_array_equal(jax.tree.leaves(updates), -1)
+
+
+@pytest.mark.slow
+def test_the_model_to_evaluate_needs_its_own_projection():
+    def clip(params):
+        return jax.tree.map(lambda x: jnp.clip(x, -0.2, 0.2), params)
+
+    algorithm = dj.def_sgd(0.15, dj.compression.random_block(16))
+    model = digits.train(optax.chain(algorithm, dj.project(clip)))
+    assert max(abs(x).max() for x in jax.tree.leaves(model)) > 0.22
+    assert digits.accuracy(clip(model)) > 0.88
+    assert "can lie outside the set" in " ".join(str(dj.project.__doc__).split())
+
+
+@pytest.mark.slow
+def test_cd_grab_with_one_example_per_worker():
+    row = line_of("coming_from.md", "| CD-GraB: `--B`")
+    option = code_in(row, "odd_batches")
+    tx = eval(f"dj.d_grab(6, {WORKERS}, {option})", {"dj": dj})
+
+    def step(gradients, state):
+        chosen = dj.next_examples(state, batch_size=1)
+        return tx.update(gradients[chosen], state)[1], chosen
+
+    def two_epochs(gradients):
+        state = tx.init(gradients[0])
+        return jax.lax.scan(lambda x, _: step(gradients, x), state, length=12)[1]
+
+    gradients = np.random.default_rng(0).normal(size=(WORKERS, 6, 5)).astype(np.float32)
+    workers = digits.on_one_device()
+    orders = np.reshape(workers.spmd(two_epochs)(gradients), (WORKERS, 2, 6))
+    assert (np.sort(orders) == np.arange(6)).all()
+    assert (orders[:, 0] != orders[:, 1]).any()
