@@ -83,21 +83,22 @@ def test_blocks_are_replaced_under_maps(over_keys):
     block = C.random_block(4)
     keys = jax.random.split(KEY, 3)
     key = KEY if over_keys is None else keys
-    x = jnp.arange(3 * 5 * 10.0).reshape(3, 5, 10)
-    payload = -jnp.ones((5, 3))
+    x = np.arange(3 * 5 * 10, dtype=np.float32).reshape(3, 5, 10)
+    payload = -np.ones((5, 3), np.float32)
 
     def workers(key, x):
         by_worker = jax.vmap(block.replace, (None, 0, 0))(key, x, payload)
         return by_worker, jax.vmap(block.replace, (None, None, 0))(key, x[0], payload)
 
-    found = jax.jit(jax.vmap(workers, (over_keys, 0)))(key, x)
+    found = jax.device_get(jax.jit(jax.vmap(workers, (over_keys, 0)))(key, x))
+    replace = jax.jit(block.replace)
     for run in range(3):
         k = KEY if over_keys is None else keys[run]
         for worker in range(5):
-            expected = block.replace(k, x[run, worker], payload[worker])
-            assert (expected == -1).sum() == 3
+            expected = replace(k, x[run, worker], payload[worker])
+            assert np.sum(np.asarray(expected) == -1) == 3
             np.testing.assert_array_equal(found[0][run, worker], expected)
-            expected = block.replace(k, x[run, 0], payload[worker])
+            expected = replace(k, x[run, 0], payload[worker])
             np.testing.assert_array_equal(found[1][run, worker], expected)
 
 
@@ -284,15 +285,14 @@ def test_top_k_of_many_entries(values, dtype):
     x = jnp.asarray(x, dtype)
     codec = C.top_k(k=20)
     found, positions = jax.jit(codec.compress)(KEY, x)
-    expected = jnp.sort(lax.top_k(jnp.abs(x), 20)[1])
+    expected = np.sort(lax.top_k(jnp.abs(x), 20)[1])
     np.testing.assert_array_equal(positions, expected)
-    np.testing.assert_array_equal(found, x[expected])
+    np.testing.assert_array_equal(found, np.asarray(x)[expected])
     # The residual is what decompressing the payload leaves.
     tx = dj.error_feedback(codec)
     states = LAYOUTS["vmap"](lambda x: tx.update(x, tx.init(x))[1], 1)(x[None])
-    left = (
-        jnp.asarray(x, jnp.float32).at[expected].add(-x[expected].astype(jnp.float32))
-    )
+    left = np.array(x, np.float32)
+    left[expected] -= left[expected]
     np.testing.assert_array_equal(states.residual[0], left)
 
 

@@ -1,5 +1,6 @@
 """What a reader meets on the way: links that lead somewhere, and examples."""
 
+import functools
 import importlib
 import inspect
 import re
@@ -29,6 +30,7 @@ MODULES = (
 ELSEWHERE = {"initialize": "docs/recipes/train.py"}
 
 
+@functools.cache
 def anchors(page):
     """Returns the anchors of a page's headings, as code hosts derive them."""
     headings = re.findall(r"^#+ (.*)$", page.read_text("utf-8"), re.M)

@@ -20,11 +20,12 @@ def dense(compressor, of_step=lambda key: key, seed=0, leaves=LEAVES):
     """`compress(t, i, v)` for a reference; `of_step` derives the key of a step."""
 
     @functools.cache
+    @jax.jit
     def keys(t, i):
         key = of_step(jax.random.fold_in(jax.random.key(seed), t))
         if not compressor.linear:
             key = jax.random.fold_in(key, i)
-        return jax.random.split(key, 1 if compressor.whole_model else len(leaves))
+        return [*jax.random.split(key, 1 if compressor.whole_model else len(leaves))]
 
     draw, apply = KINDS[type(compressor)]
 

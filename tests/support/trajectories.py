@@ -9,6 +9,7 @@ import numpy as np
 from decentral_jax import testing
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax.testing import SIZE, STEPS, flatten, unflatten
+from tests.support.layouts import batched
 from tests.support.registry import ALGORITHMS
 
 WORKERS = 8
@@ -32,10 +33,9 @@ def trajectory(tx, axis_name: AxisName = "workers"):
 
     def run(data):
         params = unflatten(jnp.zeros_like(data[1]))
+        start = batched((params, tx.init(params)), data[1])
         # A scan's carry needs one type throughout: varying over workers.
-        start = jax.tree.map(
-            lambda x: WorkerAxis.bind(axis_name).varying(x), (params, tx.init(params))
-        )
+        start = WorkerAxis.bind(axis_name).varying(start)
         _, rest = testing.training(tx)(start, data)
         return jnp.concatenate([flatten(params)[None], rest])
 
