@@ -264,6 +264,7 @@ class Neighbor:
         is_withheld = snapshot.partner is not None and (
             (snapshot.partner, snapshot.step) != (self.index, request.best)
         )
+        is_withheld |= not (snapshot.readers is None or self.index in snapshot.readers)
         if is_withheld and request.kind is not Kind.HANDOVER:
             form, arrays = Form.WITHHELD, []
         elif changes is None:
@@ -271,7 +272,7 @@ class Neighbor:
         else:
             form, arrays = Form.CHANGES, [x for change in changes for x in change]
         about = snapshot.name, snapshot.process, snapshot.step, snapshot.weight
-        answer = Answer(kind, *about, form, len(changes or ()))
+        answer = Answer(kind, *about, form, len(changes or ()), snapshot.members)
         if request.kind is Kind.HANDOVER:
             self._handed_over = snapshot.step
         self.request = None

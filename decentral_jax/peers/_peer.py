@@ -378,17 +378,21 @@ class Peer:
 
         Call this method in every peer, after the last step. It waits for each neighbor
         that is not in `Peer.ignored`, until that neighbor calls `finish` too or
-        disconnects. `finish` aims to give all connected peers the same result, bit for
-        bit, but does not verify this. For example, a connection that fails during this
-        call can make the results differ. All models count equally in the mean. The
-        arguments `compressor` and `radius` of `Peer`, which compress and clip models
-        during training, do not apply here. Models with NaN or infinity are left out.
+        disconnects. All models count equally in the mean. The arguments `compressor`
+        and `radius` of `Peer`, which compress and clip models during training, do not
+        apply here. Models with NaN or infinity are left out.
 
         To compute the mean, peers relay each other's models from neighbor to neighbor.
-        If a peer closes or exits before or during `finish`, the mean can therefore lack
-        that peer's model, and also the models that it was supposed to relay. If the
-        mean lacks any model, a warning is logged. With `Peer(join=...)`, there is no
-        warning about peers that left before this call.
+        If a peer is ignored, or ends before or during `finish`, the other models travel
+        around it. All peers that stay connected, directly or through others, contribute
+        to the mean, and get the same result, bit for bit. Two neighbors count as
+        connected only if neither ignores the other. Groups of peers that are not
+        connected to each other can get different results. In rare cases, connected
+        peers can also miss a model or get different results: if lost connections come
+        back during this call, or if several peers of `Peer(join=...)` fail during it.
+
+        If the mean lacks any model, a warning is logged. With `Peer(join=...)`, there
+        is no warning about peers that left before this call.
         """
         self._check_open()
         own, is_sound = self._models.pack(params)
@@ -412,9 +416,9 @@ class Peer:
             assert isinstance(decision, Mix)
             return decision.models
 
-        tree = self._schedule.tree(self.index, present())
+        num_peers = self._schedule.tree(self.index, present()).num_peers
         rounds = _last_model.agree(
-            self.index, tree, own if is_sound else None, present, average
+            self.index, self._schedule, own if is_sound else None, present, average
         )
         try:
             round_ = next(rounds)
@@ -422,15 +426,15 @@ class Peer:
                 round_ = rounds.send(fetch(round_))
         except StopIteration as end:
             mean = end.value or Mean(own, 0)
-        if mean.peers < tree.num_peers:
+        if mean.peers < num_peers:
             logger.warning(
                 "the last model of peer %d is the mean of only %d of %d peers: the "
-                "others have ended, are out of reach, are not finite, are in a "
-                "neighbor's Peer.ignored, or depend on an ended or ignored peer to "
-                "pass their models on",
+                "others have ended, are out of reach, are not finite, are in their "
+                "neighbors' Peer.ignored, or are connected to this peer only through "
+                "ended or ignored peers",
                 self.index,
                 mean.peers,
-                tree.num_peers,
+                num_peers,
             )
         model = self._models.unpack(mean.arrays)
         return self._outer.rounded(model) if self._outer else model
@@ -439,11 +443,12 @@ class Peer:
         """Disconnects this peer. Its neighbors continue without it.
 
         The peer first waits for neighbors that still need the last model that it has
-        passed to `start`. If you pass a number as `timeout` to this method, the peer
-        waits at most that many seconds. With the default of None, the total wait has no
-        limit, but the peer gives up on a neighbor that stays silent for the time set
-        with `Peer(timeout=...)`. That time is 10 seconds longer for a neighbor that is
-        in the middle of sending or receiving a model.
+        passed to `start`, or are still receiving the result of `finish`. If you pass a
+        number as `timeout` to this method, the peer waits at most that many seconds.
+        With the default of None, the total wait has no limit, but the peer gives up on
+        a neighbor that stays silent for the time set with `Peer(timeout=...)`. That
+        time is 10 seconds longer for a neighbor that is in the middle of sending or
+        receiving a model.
         """
         with self._transport.protocol() as protocol:
             protocol.ignored = frozenset(self.ignored)

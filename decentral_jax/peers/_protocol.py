@@ -227,6 +227,10 @@ class Protocol:
             self._enter(Phase.FINISHING, now)
         if snapshot:
             self._offers[kind].add(self._named(snapshot))
+        # A late answer to an earlier round must not count in this one.
+        for neighbor in self.neighbors.values():
+            neighbor.cancel()
+            neighbor.wanted = None
         want = Want(kind, step, step)
         for j in sources:
             neighbor = self.neighbors[j]
@@ -435,8 +439,8 @@ class Protocol:
     def _decide_closing(self, patience: Patience, now: float) -> Wait | Mix:
         deadlines = [
             _deadline(neighbor, patience)
-            for neighbor in map(self.neighbors.__getitem__, self.present)
-            if neighbor.upload or (neighbor.lacks_due and not neighbor.is_refused)
+            for neighbor in self.neighbors.values()
+            if self._delays_closing(neighbor)
         ]
         until = max(deadlines, default=now)
         return Wait(until) if now < until else Mix({})
@@ -496,6 +500,14 @@ class Protocol:
             or self._usable(neighbor, exchange)
             or neighbor.skips(exchange.step)
         )
+
+    def _delays_closing(self, neighbor: Neighbor) -> bool:
+        """Returns whether a neighbor still needs a model of this peer."""
+        upload = neighbor.upload
+        if neighbor.index in self.ignored:
+            return upload is not None and upload.answer.kind is Kind.RESULT
+        is_owed = neighbor.is_up and neighbor.lacks_due and not neighbor.is_refused
+        return upload is not None or is_owed
 
     def _usable(self, neighbor: Neighbor, exchange: Exchange) -> Held | None:
         """Returns the model of a partner, if an exchange may use it."""

@@ -8,7 +8,7 @@ way, not even a relay's, ever holds a whole model.
 import dataclasses
 import math
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -76,6 +76,8 @@ class Snapshot(NamedTuple):
     weight: float = 1.0  # how much it counts in an average
     # A hash of the arrays, if neighbors may have the same ones. It spares the transfer.
     digest: str = ""
+    members: tuple[int, ...] = ()  # see `Answer`
+    readers: Collection[int] | None = None  # the peers that may get it; None for all
     # `Protocol` sets the next two fields, and in a step also the partner.
     name: str = ""  # the digest, or a name that no other snapshot has
     process: int = 0
@@ -234,7 +236,8 @@ class Download:
             kinds = [asked, Kind.STEP] if layout.handover else [Kind.STEP]
         if answer.kind not in kinds:
             return f"it sent a model of kind {answer.kind}"
-        if answer.kind is not Kind.RESULT and not 0 <= answer.step < 2**31:
+        is_of_training = answer.kind in (Kind.STEP, Kind.HANDOVER)
+        if is_of_training and not 0 <= answer.step < 2**31:
             return f"it sent the step {answer.step}"
         if not 0 < answer.weight < 2**63:
             return f"it sent the weight {answer.weight}"
@@ -282,6 +285,8 @@ class Download:
             return []
         if answer.form is Form.CHANGES:
             return [layout.change] * answer.changes
+        if answer.kind is Kind.OBJECTION:
+            return [()]
         return [layout.handover if answer.kind is Kind.HANDOVER else layout.model]
 
 

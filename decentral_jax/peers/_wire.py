@@ -48,6 +48,7 @@ class Kind(enum.StrEnum):
     HANDOVER = enum.auto()  # the model and the outer state for a peer that follows it
     PARTIAL = enum.auto()  # the mean of some last models; see `_last_model`
     RESULT = enum.auto()  # the mean of all last models
+    OBJECTION = enum.auto()  # no model, but whether that mean lacks a peer
 
 
 class Form(enum.StrEnum):
@@ -94,6 +95,7 @@ class Answer(NamedTuple):
     weight: float
     form: Form
     changes: int  # their number; they belong to successive steps that end at `step`
+    members: tuple[int, ...] = ()  # the peers in a mean, or on an objection's path
 
 
 class Piece(NamedTuple):
@@ -278,6 +280,8 @@ def _reader(annotation: Any) -> Callable[[Any], Any]:
         return lambda value: None if value is None else read_first(value)
     if origin is list:
         return lambda value: list(map(_reader(arguments[0]), check(value, list)))
+    if origin is tuple and arguments[-1] is Ellipsis:
+        return lambda value: tuple(map(_reader(arguments[0]), check(value, list)))
     if origin is tuple:
         return lambda value: tuple(read_fields(value, list(map(_reader, arguments))))
     if issubclass(annotation, tuple):

@@ -12,7 +12,7 @@ from decentral_jax.peers import _buffers, _wire
 from decentral_jax.peers._wire import Envelope, Form, Kind, Member, Phase
 
 MEMBER = Member(3, "10.0.0.1:7000", 4, 1)
-ANSWER = _wire.Answer(Kind.STEP, "name", 7, 5, 1.5, Form.CHANGES, 2)
+ANSWER = _wire.Answer(Kind.STEP, "name", 7, 5, 1.5, Form.CHANGES, 2, (0, 3))
 MESSAGES = [
     _wire.Status(Phase.FOLLOWING, "layout", None, True, False),
     _wire.Request(1, Kind.HANDOVER, 0, 2**62, "held", "layout", ""),

@@ -77,6 +77,8 @@ class World(Network):
         self.compresses = False
         self.has_outer = False
         self.finishes = False
+        self.ignored = collections.defaultdict(set)  # by each peer, from its beginning
+        self.not_finite = set()  # peers whose last models are not
         self.first_step = collections.defaultdict(int)  # as from a checkpoint
         self.begins = dict.fromkeys(range(self.number), 0.0)
         self.names = collections.defaultdict(lambda: "model")
@@ -130,6 +132,7 @@ class World(Network):
             layout = layout._replace(handover_name="outer", handover=2 * model)
         process = self.rng.getrandbits(30)
         self.protocols[peer] = Protocol(peer, self.schedule, layout, process, origin)
+        self.protocols[peer].ignored = self.ignored[peer]
         self.launch(peer, self._program(peer, self.protocols[peer]))
         self._connect_all()
 
@@ -245,9 +248,9 @@ class World(Network):
             arrays = [np.average([x.arrays[0] for x in means], 0, counts)]
             return Mean(arrays, sum(counts), digest_of(arrays))
 
-        tree = self.schedule.tree(peer, protocol.present)
+        own = None if peer in self.not_finite else [model]
         rounds = _last_model.agree(
-            peer, tree, [model], lambda: protocol.present, average
+            peer, self.schedule, own, lambda: protocol.present, average
         )
         arrived = None
         try:
