@@ -190,6 +190,11 @@ def project(
     model for evaluation from `dj.eval_params` or `dj.Workers.model`. Apply `projection`
     to that model yourself, because it can lie outside the set.
 
+    If you project after `dj.def_sgd` or `dj.def_a_sgd`, pass `detach=0.6` to that
+    algorithm, or use `dj.ef_sgd` instead. With the default `detach=0.3`, the model for
+    evaluation can diverge without an error. The algorithm mistakes the projection for a
+    change of its residual, and applies it to that model `1 / detach` times.
+
     Raises:
       TypeError: If `projection` is not a function.
       ValueError: If `update` gets no `params`.

@@ -25,11 +25,25 @@ def test_the_projection_in_the_reference_accepts_a_pytree():
     np.testing.assert_array_equal(jax.tree.leaves(updates), -1)
 
 
+def clip(params):
+    return jax.tree.map(lambda x: jnp.clip(x, -0.2, 0.2), params)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", [dj.def_sgd, dj.def_a_sgd])
+def test_a_projection_needs_a_large_detach(algorithm):
+    def largest_entry(**options):
+        tx = algorithm(0.3, dj.compression.random_block(16), **options)
+        model = digits.train(optax.chain(tx, dj.project(clip)))
+        return max(abs(x).max() for x in jax.tree.leaves(model))
+
+    (advised,) = re.findall(r"pass\s+`detach=(.*?)`", str(dj.project.__doc__))
+    assert largest_entry() > 1e6
+    assert largest_entry(detach=float(advised)) < 0.3
+
+
 @pytest.mark.slow
 def test_the_model_to_evaluate_needs_its_own_projection():
-    def clip(params):
-        return jax.tree.map(lambda x: jnp.clip(x, -0.2, 0.2), params)
-
     algorithm = dj.def_sgd(0.15, dj.compression.random_block(16))
     model = digits.train(optax.chain(algorithm, dj.project(clip)))
     assert max(abs(x).max() for x in jax.tree.leaves(model)) > 0.22
