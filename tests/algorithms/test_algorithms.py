@@ -11,7 +11,7 @@ from jax import lax
 
 import decentral_jax as dj
 from decentral_jax._exchange.axis import WorkerAxis
-from tests.support.layouts import LAYOUTS, named, nested_vmap, shard_map
+from tests.support.layouts import LAYOUTS, batched, named, nested_vmap, shard_map
 from tests.support.registry import ALGORITHMS, RING
 
 GRADIENTS = np.random.default_rng(2).normal(size=(8, 12, 3)).astype(np.float32)
@@ -31,7 +31,7 @@ def run(tx, gradients=GRADIENTS, layout="vmap"):
         start = jax.tree.map(
             lambda x: WorkerAxis.bind("workers").varying(x), (params, tx.init(params))
         )
-        return lax.scan(step, start, gradients)[1]
+        return lax.scan(step, batched(start, gradients), gradients)[1]
 
     return LAYOUTS[layout](worker)(gradients)
 
@@ -107,7 +107,7 @@ def test_complete_graph_follows_the_mean_gradient(name):
 def test_all_reduce_is_bitwise_equal_on_all_workers(layout, standard_promotion):
     tx = dj.all_reduce_sgd(optax.adam(0.1))
     for dtype in (jnp.float32, jnp.bfloat16):
-        params, _ = run(tx, jnp.asarray(GRADIENTS, dtype), layout)
+        params, _ = run(tx, GRADIENTS.astype(dtype), layout)
         params = np.asarray(params)
         np.testing.assert_array_equal(params, np.broadcast_to(params[:1], params.shape))
 
@@ -119,25 +119,25 @@ def test_defacto_stays_together_for_many_phases(dtype, bound, curvature):
     tx = dj.defacto(0.05, dj.topology.ring(8))
     start = jnp.full(30, 3, dtype)
 
-    def worker(seed):
-        def step(carry, t):
+    def worker(noise):
+        def step(carry, noise):
             params, state = carry
-            noise = jax.random.normal(jax.random.fold_in(jax.random.key(seed), t), 30)
             gradient = noise + curvature * (params.astype(jnp.float32) - 3)
             updates, state = tx.update(gradient.astype(dtype), state, params)
             return (optax.apply_updates(params, updates), state), None
 
-        (params, _), _ = lax.scan(step, (start, tx.init(start)), jnp.arange(20_000))
+        (params, _), _ = lax.scan(step, batched((start, tx.init(start)), noise), noise)
         return params
 
-    params = jax.jit(jax.vmap(worker, axis_name="workers"))(jnp.arange(8))
+    noise = np.random.default_rng(0).standard_normal((8, 20_000, 30), np.float32)
+    params = jax.jit(jax.vmap(worker, axis_name="workers"))(noise)
     params = np.asarray(params, np.float64)
     assert np.abs(params - params.mean(0)).max() < bound
 
 
 def test_gossip_keeps_consensus_in_bfloat16():
     """Workers in bfloat16 agree despite the rounding of `x + (Wx - x)`."""
-    x = jnp.asarray(np.random.default_rng(4).normal(size=(8, 50)), jnp.bfloat16)
+    x = np.random.default_rng(4).normal(size=(8, 50)).astype(jnp.bfloat16)
     tx = dj.gossip(RING)
 
     def worker(x):
@@ -149,7 +149,7 @@ def test_gossip_keeps_consensus_in_bfloat16():
         (x, _), _ = jax.lax.scan(body, (x, tx.init(x)), length=100)
         return x, dj.consensus_distance(x)
 
-    mixed, distance = jax.vmap(worker, axis_name="workers")(x)
+    mixed, distance = jax.device_get(LAYOUTS["vmap"](worker)(x))
     before = np.asarray(x, np.float32)
     # Two units in the last place of bfloat16 around values of order one half.
     assert np.abs(np.asarray(mixed, np.float32) - before.mean(0)).max() < 2**-6
@@ -211,13 +211,13 @@ def test_consensus_distance():
     measure = jax.vmap(dj.consensus_distance, axis_name="workers")
     expected = np.sqrt(((x - x.mean(0)) ** 2).sum(1).mean())
     np.testing.assert_allclose(
-        measure({"a": x[:, :2], "b": x[:, 2:]}), expected, rtol=1e-5
+        jax.jit(measure)({"a": x[:, :2], "b": x[:, 2:]}), expected, rtol=1e-5
     )
     np.testing.assert_array_equal(measure(np.ones((8, 2), np.float32)), 0)
     # The mean is not rounded to half precision.
     close = jnp.array([1, 1.0078125], jnp.bfloat16)
     np.testing.assert_allclose(measure(close), 0.0078125 / 2)
-    np.testing.assert_array_equal(measure(jnp.array([1j, 3j])), 1)
+    np.testing.assert_array_equal(jax.jit(measure)(np.complex64([1j, 3j])), 1)
 
 
 def test_two_worker_axes():

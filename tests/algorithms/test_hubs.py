@@ -47,13 +47,14 @@ def test_workers_operate_at_their_rates():
         start = jnp.float32(0), tx.init(jnp.float32(0))
         return jax.lax.scan(tick, start, length=4000)[1]
 
-    rested, kept = nested_vmap(worker, {"hub": 2, "worker": 2})(jnp.ones((2, 2)))
+    run = jax.jit(nested_vmap(worker, {"hub": 2, "worker": 2}))
+    rested, kept = jax.device_get(run(np.ones((2, 2))))
     deviation = np.sqrt(rates * (1 - rates) / 4000)
-    assert (np.abs(np.mean(~np.asarray(rested), -1) - rates) <= 4 * deviation).all()
+    assert (np.abs(np.mean(~rested, -1) - rates) <= 4 * deviation).all()
     # With a constant gradient, momentum changes in every step until it converges.
     np.testing.assert_array_equal(rested[..., :20], kept[..., :20])
     # Draws are independent of each other.
-    moves = ~np.asarray(rested).reshape(4, -1)[:3]
+    moves = ~rested.reshape(4, -1)[:3]
     assert np.abs(np.corrcoef(moves) - np.eye(3)).max() < 4 / np.sqrt(4000)
 
 
@@ -66,7 +67,7 @@ def test_operating_workers_are_equal_in_all_layouts(layout):
         return path(tx, lambda _: g, jnp.zeros_like(g), 20, shape)
 
     ones = jnp.ones(8)
-    here = LAYOUTS[layout](worker, shape)(ones)
+    here = np.asarray(LAYOUTS[layout](worker, shape)(ones))
     np.testing.assert_array_equal(here, LAYOUTS["vmap"](worker, shape)(ones))
     assert 0.3 < -here[:, -1].mean() / 20 < 0.7
 
@@ -102,7 +103,7 @@ def test_the_weighted_mean_is_kept(x64):
     def worker(x):
         return path(tx, jnp.zeros_like, x, 60, HUBS)[-1]
 
-    found = nested_vmap(worker, HUBS)(jnp.asarray(TARGETS.reshape(4, 2, 3)))
+    found = np.asarray(jax.jit(nested_vmap(worker, HUBS))(TARGETS.reshape(4, 2, 3)))
     mean = np.einsum("hw,hwd->d", shares, TARGETS.reshape(4, 2, 3))
     np.testing.assert_allclose(np.einsum("hw,hwd->d", shares, found), mean, atol=1e-14)
     hubs = dj.topology.reweighted(dj.topology.path(4), shares.sum(1)).matrix
@@ -125,7 +126,7 @@ def test_hubs_follow_a_schedule(shares, x64):
         return path(tx, jnp.zeros_like, x, 4 * q * tau, HUBS)
 
     x = TARGETS.reshape(4, 2, 3)
-    found = nested_vmap(worker, HUBS)(jnp.asarray(x))
+    found = np.asarray(jax.jit(nested_vmap(worker, HUBS))(x))
     share = np.full((4, 2), 1 / 8) if shares is None else shares
     z = np.einsum("hw,hwd->hd", share / share.sum(1, keepdims=True), x)
     for tick in range(tau, 4 * q * tau + 1):
@@ -179,7 +180,7 @@ def test_extra_arguments_reach_the_optimizer():
     def worker(g):
         return tx.update(g, tx.init(g), value=jnp.float32(3.0))[0]
 
-    found = jax.vmap(worker, axis_name="workers")(jnp.ones(2))
+    found = jax.jit(jax.vmap(worker, axis_name="workers"))(jnp.ones(2))
     np.testing.assert_array_equal(found, [3.0, 3.0])
 
 
@@ -199,9 +200,9 @@ def test_half_precision_of_many_workers_is_added_in_float32():
     def worker(x):
         return x + tx.update(jnp.zeros_like(x), tx.init(x), x)[0]
 
-    ones = jnp.ones((1, 1000), jnp.bfloat16)
+    ones = np.ones((1, 1000), jnp.bfloat16)
     found = nested_vmap(worker, {"hub": 1, "worker": 1000})(ones)
-    np.testing.assert_allclose(found.astype(jnp.float32), 1, atol=0.01)
+    np.testing.assert_allclose(np.float32(found), 1, atol=0.01)
 
 
 @pytest.mark.parametrize("topology", [dj.topology.complete(1), dj.topology.ring(4)])
@@ -215,8 +216,8 @@ def test_equal_models_in_half_precision_stay_equal(topology, shared):
     def worker(x):
         return path(tx, jnp.zeros_like, x, 2, {"hub": hubs, "worker": 7})[-1]
 
-    x = jnp.linspace(1, 2, 128, dtype=jnp.bfloat16)
-    models = jnp.broadcast_to(x, (hubs, 7, 128))
+    x = np.linspace(1, 2, 128).astype(jnp.bfloat16)
+    models = np.broadcast_to(x, (hubs, 7, 128))
     found = nested_vmap(worker, {"hub": hubs, "worker": 7})(models)
     np.testing.assert_array_equal(found, models)
 

@@ -122,7 +122,7 @@ def test_slow_rates_belong_to_the_step_of_the_exchange():
 
         return lax.scan(body, (params, tx.init(params)), length=8)[1]
 
-    path = jax.vmap(run, axis_name="workers")(jnp.zeros(2))
+    path = jax.jit(jax.vmap(run, axis_name="workers"))(jnp.zeros(2))
     np.testing.assert_allclose(path[:, 3], [-0.4, -0.4], rtol=1e-6)
     np.testing.assert_allclose(path[:, 7], path[:, 3], rtol=1e-6)
 
@@ -220,7 +220,7 @@ def test_workers_agree_bitwise_after_many_periods():
         return state[-1].start, state[-1].outer
 
     run = dj.Workers(8, devices=jax.devices()[:4]).spmd(worker)
-    for leaf in jax.tree.leaves(run(jnp.asarray(TARGETS, jnp.bfloat16))):
+    for leaf in jax.tree.leaves(jax.device_get(run(TARGETS.astype(jnp.bfloat16)))):
         assert np.abs(np.asarray(leaf, np.float32)).max() > 0
         np.testing.assert_array_equal(leaf, np.broadcast_to(leaf[0], leaf.shape))
 
@@ -256,7 +256,7 @@ def test_push_sum_evaluates_at_the_preserved_mean():
         z, state = lax.fori_loop(0, 60, step, (z, tx.init(z)))
         return z, dj.eval_params(state, z)
 
-    z, evaluated = jax.vmap(worker, axis_name="workers")(start)
+    z, evaluated = jax.jit(jax.vmap(worker, axis_name="workers"))(start)
     np.testing.assert_allclose(z, np.ones(4), atol=1e-5)
     np.testing.assert_allclose(evaluated, np.ones(4), atol=1e-5)
 
@@ -341,7 +341,7 @@ def test_the_outer_optimizer_knows_the_names_of_leaves(outer, fragments):
             p = optax.apply_updates(p, updates)
         return p
 
-    found = jax.vmap(worker, axis_name="workers")(jnp.ones(2))
+    found = jax.jit(jax.vmap(worker, axis_name="workers"))(jnp.ones(2))
     np.testing.assert_array_equal(found["embed"], np.ones((2, 3, 2)))
     np.testing.assert_array_equal(found["head"], np.full((2, 1, 2), 0.5))
 
@@ -381,8 +381,8 @@ def test_the_common_model_is_a_copy():
 def test_fragments_are_every_third_row(rows):
     """Each step averages other rows, also of leaves with less than one per fragment."""
     params = {
-        "layers": jnp.zeros((7, 2)),
-        "few": jnp.zeros((rows, 2)),
+        "layers": np.zeros((7, 2), np.float32),
+        "few": np.zeros((rows, 2), np.float32),
         "x": jnp.zeros([]),
     }
     tx = dj.average_parameters(period=3, fragments=3)
@@ -398,7 +398,7 @@ def test_fragments_are_every_third_row(rows):
         return lax.scan(step, (params, tx.init(params)), length=3)[1]
 
     # Two workers move apart by 1 per step, and meet at 0.
-    found = jax.vmap(one_period, axis_name="workers")(jnp.array([-1.0, 1.0]))
+    found = jax.jit(jax.vmap(one_period, axis_name="workers"))(jnp.array([-1.0, 1.0]))
     step = np.arange(3)[:, None]
     for leaf in jax.tree.leaves(found):
         values = np.asarray(leaf)[1].reshape(3, -1, 2 if leaf.ndim > 2 else 1)
@@ -462,8 +462,8 @@ def test_push_sum_evaluates_at_the_preserved_mean_before_consensus():
         return z, dj.eval_params(state, z)
 
     start = jnp.array([4.0, 0.0, 1.0, -1.0])
-    z, evaluated = jax.vmap(worker, axis_name="workers")(start)
-    assert abs(z.mean() - 1) > 1e-3
+    z, evaluated = jax.jit(jax.vmap(worker, axis_name="workers"))(start)
+    assert abs(np.asarray(z).mean() - 1) > 1e-3
     np.testing.assert_allclose(evaluated, np.ones(4), atol=1e-6)
 
 
@@ -481,7 +481,7 @@ def test_half_precision_is_weighted_in_float32():
 
 def test_state_may_start_inside():
     """`shard_map(check_vma=True)` types a state from `init` inside as not varying."""
-    tx = dj.slowmo(optax.sgd(0.1, momentum=0.9), period=4)
+    tx = dj.slowmo(optax.sgd(0.1, momentum=0.9), period=3)
     expected = run(tx, dtype=jnp.float32)
     found = run(tx, layout="shard_map", dtype=jnp.float32)
     np.testing.assert_allclose(found, expected, atol=1e-6)
@@ -647,7 +647,7 @@ def test_averages_of_sampled_clients(layout, outer):
         return lax.scan(step, start, jnp.arange(period * rounds))[1]
 
     targets = np.random.default_rng(1).normal(size=(8, 3)).astype(np.float32)
-    found = LAYOUTS[layout](worker, 8)(targets, jnp.asarray(active.T))
+    found = np.asarray(LAYOUTS[layout](worker, 8)(targets, active.T))
     common, momentum = np.zeros(3), np.zeros(3)
     for r in range(rounds):
         ends = targets + 0.9**period * (common - targets)
@@ -682,7 +682,7 @@ def test_robust_gossip_limits_hostile_workers(make, value):
     options = {"radius": 0.5} if clips else {}
     tx = optax.chain(optax.sgd(0.1), make(dj.topology.torus(4, 4), **options))
     targets = np.random.default_rng(0).normal(size=(16, 3), scale=0.1)
-    hostile = jnp.isin(jnp.arange(16), jnp.array([0, 9]))
+    hostile = np.isin(np.arange(16), [0, 9])
 
     def worker(target, hostile):
         def step(carry, _):
@@ -694,10 +694,8 @@ def test_robust_gossip_limits_hostile_workers(make, value):
         start = jnp.zeros(3)
         return lax.scan(step, (start, tx.init(start)), length=300)[0][0]
 
-    found = jax.vmap(worker, axis_name="workers")(
-        jnp.asarray(targets, jnp.float32), hostile
-    )
-    correct = np.asarray(found)[~np.asarray(hostile)]
+    found = jax.jit(jax.vmap(worker, axis_name="workers"))(np.float32(targets), hostile)
+    correct = np.asarray(found)[~hostile]
     # At most one neighbor in four is hostile. With clipping, it pulls by 0.2 * 0.5 per
     # step against a rate of 0.1.
     pulled = 1 if clips and value == 1e6 else 0
@@ -713,6 +711,6 @@ def test_sampled_clients_average_in_double_precision(x64):
         x = jnp.zeros(3)
         return tx.update(x - target, tx.init(x), x, active=active)[0]
 
-    found = jax.vmap(worker, axis_name="workers")(targets, active)
+    found = jax.jit(jax.vmap(worker, axis_name="workers"))(targets, active)
     expected = np.broadcast_to(targets[active].mean(0), (8, 3))
     np.testing.assert_allclose(found, expected, rtol=1e-14)

@@ -15,7 +15,7 @@ from jax.sharding import PartitionSpec as P
 import decentral_jax as dj
 from tests.reference import send_less as reference
 from tests.support.compressors import assert_rows_bitwise_equal, normal
-from tests.support.layouts import LAYOUTS
+from tests.support.layouts import LAYOUTS, batched
 from tests.support.send_less_runs import N
 
 MEAN = dj.average_gradients()
@@ -37,7 +37,8 @@ def train(tx, params, gradient, data, steps, layout="vmap", **extra_args):
             params = optax.apply_updates(params, updates)
             return (params, state), (params, dj.diagnostics(state))
 
-        return lax.scan(step, (params, tx.init(params)), jnp.arange(steps))[1]
+        start = batched((params, tx.init(params)), jax.tree.leaves(data)[0])
+        return lax.scan(step, start, jnp.arange(steps))[1]
 
     return jax.device_get(LAYOUTS[layout](worker, N)(data, extra_args))
 
@@ -111,7 +112,7 @@ def test_workers_that_agree_take_the_optimizers_own_steps(different_data, period
     )
     path, _ = train(tx, jnp.zeros(8), lambda t, x, g: g, np.ones((N, 8), "f4"), 12)
     scales = np.where(np.arange(12) < period, 1 / N, 1)
-    close(path[0, :, 0], -np.cumsum(scales * schedule(np.arange(12.0))))
+    close(path[0, :, 0], -np.cumsum(scales * np.linspace(1.0, 0.1, 13)[:12]))
 
 
 @pytest.mark.parametrize("different_data", [False, True])
@@ -220,27 +221,25 @@ def test_the_momentum_remembers_ten_exchanges_of_a_long_period():
     close(path[0, -1], expected.params[-1, 0], atol=1e-5)
 
 
-def test_weights_of_workers_count():
-    """After the momentum has faded, an exchange is the weighted mean."""
+@functools.cache
+def weighted_step():
+    """Returns gradients, weights, and the result of `train` for one step with them."""
     tx = dj.send_less(float(N), ratio=15, num_steps=1)
     grads, weights = normal((N, 8)), np.float32([1, 2, 5, 0])
-    path, _ = train(
-        tx, jnp.zeros(8), lambda t, x, g: g, grads, 1, worker_weight=weights
-    )
+    result = train(tx, jnp.zeros(8), lambda t, x, g: g, grads, 1, worker_weight=weights)
+    return grads, weights, result
+
+
+def test_weights_of_workers_count():
+    """After the momentum has faded, an exchange is the weighted mean."""
+    grads, weights, (path, _) = weighted_step()
     close(path[0, 0], -np.average(grads, 0, weights))
 
 
 def test_the_agreement_weights_the_workers_as_their_mean_does():
     """Unequal weights of equal changes would otherwise enlarge the outer step."""
-    tx = dj.send_less(0.1, ratio=15, num_steps=1)
-    grads, weights = normal((N, 8)), np.float32([1, 2, 5, 0])
-
-    def agreement(grad, weight):
-        params = jnp.zeros(8)
-        _, state = tx.update(grad, tx.init(params), params, worker_weight=weight)
-        return dj.diagnostics(state)["agreement"]
-
-    found = jax.jit(jax.vmap(agreement, axis_name="workers"))(grads, weights)
+    grads, weights, (_, numbers) = weighted_step()
+    found = numbers["agreement"]
     of_mean = np.sum(np.average(grads, 0, weights) ** 2)
     close(found, of_mean / np.average(np.sum(grads**2, 1), 0, weights))
 

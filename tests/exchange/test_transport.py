@@ -13,7 +13,7 @@ import decentral_jax as dj
 from decentral_jax._exchange import devices
 from decentral_jax._exchange.axis import WorkerAxis
 from decentral_jax._exchange.plans import Round, Source
-from tests.support.layouts import LAYOUTS, primitives
+from tests.support.layouts import LAYOUTS, batched, primitives
 from tests.support.registry import ALGORITHMS
 
 N, STEPS, RATE = 8, 6, 0.1
@@ -51,10 +51,10 @@ def train(layout, algorithm):
             updates, state = tx.update(x - target, state, x)
             return (x + updates, state), None
 
-        return lax.scan(step, (x, tx.init(x)), None, STEPS)[0][0]
+        return lax.scan(step, batched((x, tx.init(x)), x), None, STEPS)[0][0]
 
     run = LAYOUTS[layout](run, N)
-    x = jnp.zeros_like(TARGETS)
+    x = np.zeros_like(TARGETS)
     return np.asarray(run(x, TARGETS)), primitives(run, x, TARGETS)
 
 

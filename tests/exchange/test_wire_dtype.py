@@ -12,7 +12,7 @@ from jax import lax
 
 import decentral_jax as dj
 from decentral_jax._exchange.axis import WorkerAxis
-from tests.support.layouts import LAYOUTS
+from tests.support.layouts import LAYOUTS, batched
 
 N, WIRE = 8, "bfloat16"
 RING, COMPLETE, STAR = dj.topology.ring(N), dj.topology.complete(N), dj.topology.star(N)
@@ -23,7 +23,7 @@ DATA = 1 + np.random.default_rng(0).normal(size=(N, 37)).astype(np.float32)
 
 def rounded(x):
     """The values that other workers receive, in float64."""
-    return np.asarray(jnp.asarray(x, jnp.bfloat16), np.float64)
+    return np.float32(x).astype(jnp.bfloat16).astype(np.float64)
 
 
 def mixed(topology, t=0, **options):
@@ -87,8 +87,8 @@ def test_a_missing_worker_keeps_its_values_and_sends_none(layout):
 
     faulty = DATA.copy()
     faulty[6] = np.nan
-    found = LAYOUTS[layout](both)(faulty)
-    for got, expected in zip(found, LAYOUTS[layout](both)(DATA), strict=True):
+    run = LAYOUTS[layout](both)
+    for got, expected in zip(jax.device_get(run(faulty)), run(DATA), strict=True):
         np.testing.assert_array_equal(np.delete(got, 6, 0), np.delete(expected, 6, 0))
         np.testing.assert_array_equal(got[5:], faulty[5:])
 
@@ -98,18 +98,19 @@ def test_many_neighbors_are_rounded_on_one_device():
     n = 32
     dense = dj.topology.erdos_renyi(n, 0.95, seed=0)
     x = np.random.default_rng(1).normal(size=(n, 5)).astype(np.float32)
-    found = LAYOUTS["vmap"](mixed(dense), n)(x)
+    run = LAYOUTS["vmap"](mixed(dense), n)
+    found = run(x)
     np.testing.assert_allclose(found, as_a_matrix(dense.matrix)(x), atol=1e-6)
 
     # A worker that has diverged does not reach workers other than its neighbors.
     x[0] = np.nan
-    found = LAYOUTS["vmap"](mixed(dense), n)(x)
+    found = run(x)
     np.testing.assert_array_equal(np.isnan(found).any(1), dense.matrix[:, 0] != 0)
 
 
 def test_the_mean_does_not_drift():
     """100 rounds on a ring: rounding moves the mean by 7e-3 if all is bfloat16."""
-    x = jax.random.normal(jax.random.key(0), (N, 10_000))
+    x = np.random.default_rng(0).standard_normal((N, 10_000), np.float32)
 
     def drift(step, x):
         run = jax.vmap(
@@ -263,7 +264,7 @@ def trained(steps, *wire_dtypes):
 
             start = jnp.zeros_like(target)
             carry = WorkerAxis.bind("workers").varying((start, tx.init(start)))
-            return lax.scan(body, carry, length=steps)[0][0]
+            return lax.scan(body, batched(carry, target), length=steps)[0][0]
 
         return {
             wire_dtype: {

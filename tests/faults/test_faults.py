@@ -12,7 +12,7 @@ from jax import lax
 
 import decentral_jax as dj
 from tests.support import registry
-from tests.support.layouts import LAYOUTS, named, nested_vmap
+from tests.support.layouts import LAYOUTS, batched, named, nested_vmap
 
 RING = dj.topology.ring(8)
 SCHEDULE = dj.topology.schedule([RING, dj.topology.star(8), dj.topology.complete(8)])
@@ -53,12 +53,12 @@ def test_a_missing_worker_keeps_even_an_infinite_value(graph, n, wire_dtype):
 
 def test_accelerated_mix_without_the_missing():
     """A missing worker keeps its values, and the others keep their mean."""
-    x, active = jnp.arange(8.0) ** 2, jnp.arange(8) != 3
+    x, active = np.arange(8, dtype=np.float32) ** 2, np.arange(8) != 3
 
     def worker(x, active):
         return dj.accelerated_mix(x, RING, rounds=3, active=active)
 
-    found = jax.vmap(worker, axis_name="workers")(x, active)
+    found = np.asarray(LAYOUTS["vmap"](worker)(x, active))
     assert found[3] == x[3]
     np.testing.assert_allclose(found[active].mean(), x[active].mean(), rtol=1e-6)
     assert found[active].std() < 0.8 * x[active].std()
@@ -125,16 +125,19 @@ def test_a_full_mask_changes_nothing():
     np.testing.assert_allclose(with_mask, without_mask, rtol=1e-6)
 
 
+def sampled_active(rounds, missing, seed, layout="vmap"):
+    """Returns the results of `sample_active`, `[8, rounds]`."""
+
+    def worker(_):
+        steps = jnp.arange(rounds, dtype=jnp.int32)
+        return lax.map(lambda t: dj.sample_active(t, missing, seed=seed), steps)
+
+    return np.asarray(LAYOUTS[layout](worker)(np.zeros(8)))
+
+
 def test_sample_active():
     """Exactly 3 workers are missing, which depend on the round and the seed."""
-
-    def rounds(seed, layout):
-        def worker(_):
-            steps = jnp.arange(200, dtype=jnp.int32)
-            return lax.map(lambda t: dj.sample_active(t, 3, seed=seed), steps)
-
-        return np.asarray(LAYOUTS[layout](worker)(np.zeros(8)))
-
+    rounds = functools.partial(sampled_active, 200, 3)
     found = rounds(0, "vmap")
     np.testing.assert_array_equal((~found).sum(0), 3)
     share = (~found).mean(1)
@@ -160,30 +163,44 @@ ALGORITHMS = {
 }
 
 
-def run(tx, steps, missing, gradient, x):
-    """All workers' parameters after each step, `[8, steps, d]`."""
+def runner(tx, gradient):
+    """Returns a function that computes the parameters after each step, `[8, steps, d]`.
 
-    def worker(x, noise):
+    Its argument `active` has a Boolean per worker and step.
+    """
+
+    def worker(x, noise, active):
         def iteration(carry, args):
             x, state = carry
-            t, noise = args
-            active = dj.sample_active(t, missing, seed=1)
+            noise, active = args
             updates, state = tx.update(gradient(x, noise), state, x, active=active)
             x = optax.apply_updates(x, updates)
             return (x, state), x
 
-        steps_ = jnp.arange(steps, dtype=jnp.int32)
-        return lax.scan(iteration, (x, tx.init(x)), (steps_, noise))[1]
+        return lax.scan(iteration, batched((x, tx.init(x)), x), (noise, active))[1]
 
-    noise = np.random.default_rng(1).normal(size=(8, steps, x.shape[-1]))
-    return np.asarray(LAYOUTS["vmap"](worker)(x, jnp.asarray(noise, x.dtype)))
+    compiled = LAYOUTS["vmap"](worker)
+
+    def run(x, active):
+        noise = np.random.default_rng(1).normal(size=(*active.shape, x.shape[-1]))
+        return np.asarray(compiled(x, noise, active))
+
+    return run
+
+
+def random_active(steps, missing):
+    """Returns `[8, steps]` Booleans, of which `missing` per step are False."""
+    places = np.random.default_rng(2).random((8, steps)).argsort(0)
+    return places >= missing
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_the_mean_is_preserved(name, x64):
     """Only the mean gradient moves the mean, regardless of missing workers."""
     x = np.random.default_rng(0).normal(size=(8, 6))
-    kept = run(ALGORITHMS[name](0.1), 60, 2, lambda x, noise: 0 * x, x)
+    kept = runner(ALGORITHMS[name](0.1), lambda x, noise: 0 * x)(
+        x, random_active(60, 2)
+    )
     np.testing.assert_allclose(
         kept.mean(0), np.tile(x.mean(0), (60, 1)), rtol=0, atol=1e-13
     )
@@ -198,7 +215,8 @@ def test_missing_workers_change_the_run(name, x64):
     def gradient(x, noise):
         return x + 0.1 * noise
 
-    full, broken = (run(ALGORITHMS[name](0.1), 12, m, gradient, x) for m in (0, 3))
+    run = runner(ALGORITHMS[name](0.1), gradient)
+    full, broken = (run(x, random_active(12, missing)) for missing in (0, 3))
     assert np.abs(full - broken).max() > 1e-3
 
 
@@ -213,9 +231,10 @@ def test_runs_converge_with_missing_workers(name, x64):
         me = dj.worker_index()
         return x - wide[me] + 0.1 * noise
 
+    run = runner(ALGORITHMS[name](0.02), gradient)
     ends = {}
     for missing in (0, 2):
-        path = run(ALGORITHMS[name](0.02), 600, missing, gradient, 3 + 0 * optimum)
+        path = run(3 + 0 * optimum, sampled_active(600, missing, seed=1))
         ends[missing] = np.abs(path[:, -50:].mean((0, 1)) - optimum.mean(0)).max()
     assert ends[2] < max(2 * ends[0], 0.03)
 

@@ -64,20 +64,20 @@ CASES = {
 DATA = np.random.default_rng(0).normal(size=(N, 3))
 
 
-@functools.cache
-def mixed_by(layout):
-    """All cases as one program, which compiles once."""
+def mixed_by(layout, names):
+    """The named cases as one program."""
 
     def every_case(x, t):
-        return {name: case[0](x, t) for name, case in CASES.items()}
+        return {name: CASES[name][0](x, t) for name in names}
 
     return LAYOUTS[layout](every_case)
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_equals_the_matrix_product(layout, x64):
+    run = mixed_by(layout, CASES)
     for step in (0, 2, 7):
-        results = mixed_by(layout)(jnp.asarray(DATA), jnp.full(N, step))
+        results = run(DATA, np.full(N, step))
         for name, (_, matrix) in CASES.items():
             np.testing.assert_allclose(
                 results[name],
@@ -92,9 +92,11 @@ def test_equals_the_matrix_product(layout, x64):
 def test_nan_stays_with_the_neighbors(layout, x64):
     # Message slots that a worker does not use refer to worker 0.
     step, faulty = 3, 0
-    faulty_data = jnp.asarray(DATA).at[faulty].set(jnp.nan)
-    results = mixed_by(layout)(faulty_data, jnp.full(N, step))
-    for name in ("ring", "directed", "varied"):
+    faulty_data = DATA.copy()
+    faulty_data[faulty] = np.nan
+    names = "ring", "directed", "varied"
+    results = mixed_by(layout, names)(faulty_data, np.full(N, step))
+    for name in names:
         neighbors = CASES[name][1](step)[:, faulty] != 0
         assert 1 < neighbors.sum() < N
         is_nan = np.isnan(results[name]).any(1)
@@ -117,7 +119,7 @@ def test_trees_of_several_dtypes(layout, x64):
     }
     tree = {
         dtype: jax.tree.map(
-            lambda shape, dtype=dtype: jnp.asarray(rng.uniform(-1, 1, shape), dtype),
+            lambda shape, dtype=dtype: rng.uniform(-1, 1, shape).astype(dtype),
             part,
             is_leaf=lambda x: isinstance(x, tuple) and N in x,
         )
@@ -193,7 +195,7 @@ def test_nested_axes(shape, num_devices, x64):
 
 
 def over_workers(fn, *args):
-    return jax.jit(jax.vmap(fn, axis_name="workers"))(*args)
+    return jax.device_get(jax.jit(jax.vmap(fn, axis_name="workers"))(*args))
 
 
 def residual(x):
@@ -224,7 +226,7 @@ def test_residual_after_ten_rounds(x64):
         plain = lax.fori_loop(0, 10, lambda _, x: dj.mix(x, RING), x)
         return plain, dj.accelerated_mix(x, RING, 10)
 
-    start = jnp.eye(N)[0]
+    start = np.eye(N)[0]
     plain, fast = over_workers(both, start)
     assert residual(plain) / residual(start) == pytest.approx(6.1e-2, rel=0.01)
     assert residual(fast) / residual(start) == pytest.approx(3.5e-3, rel=0.02)
@@ -237,36 +239,39 @@ def test_an_exact_average_now_and_then(layout):
     ring, complete = dj.topology.ring(N), dj.topology.complete(N)
     schedule = dj.topology.schedule([ring, ring, complete])
     x = np.random.default_rng(0).normal(size=(N, 5)).astype(np.float32)
+
+    def every_round(x):
+        return [
+            (dj.mix(x, schedule, step=t), x + mix_differences(x, schedule, step=t))
+            for t in range(3)
+        ]
+
+    results = LAYOUTS[layout](every_round)(x)
     for step, one in enumerate([ring, ring, complete]):
-        for mix in (
-            lambda x, step=step: dj.mix(x, schedule, step=step),
-            lambda x, step=step: x + mix_differences(x, schedule, step=step),
-        ):
-            np.testing.assert_allclose(
-                LAYOUTS[layout](mix)(x), one.matrix @ x, rtol=1e-5, atol=1e-6
-            )
-            sent, alone = (
-                dj.communication_cost(
-                    functools.partial(dj.mix, topology=t, step=step),
-                    jnp.zeros(1000),
-                    axis_sizes={"workers": N},
-                ).bytes_sent
-                for t in (schedule, one)
-            )
-            assert sent == alone
+        for mixed in results[step]:
+            np.testing.assert_allclose(mixed, one.matrix @ x, rtol=1e-5, atol=1e-6)
+        sent, alone = (
+            dj.communication_cost(
+                functools.partial(dj.mix, topology=t, step=step),
+                jnp.zeros(1000),
+                axis_sizes={"workers": N},
+            ).bytes_sent
+            for t in (schedule, one)
+        )
+        assert sent == alone
 
 
 def test_missing_workers_in_one_round_of_a_schedule():
     """The graph of a round is not connected."""
     pair = dj.topology.schedule([dj.topology.ring(4)] * 2)[0]
     pairs = dj.topology.random_matching(4)[0]
-    x, active = jnp.arange(4.0), jnp.array([True, True, True, False])
+    x, active = np.arange(4.0), np.array([True, True, True, False])
     for one in (pair, pairs):
-        mix = jax.vmap(lambda x, a, t=one: dj.mix(x, t, active=a), axis_name="workers")
+        mixed = over_workers(lambda x, a, t=one: dj.mix(x, t, active=a), x, active)
         present = one.matrix * np.outer(active, active)
         np.fill_diagonal(present, 0)
         np.fill_diagonal(present, 1 - present.sum(1))
-        np.testing.assert_allclose(mix(x, active), present @ x, rtol=1e-6)
+        np.testing.assert_allclose(mixed, present @ x, rtol=1e-6)
 
 
 def test_missing_workers_with_wide_dtypes(x64):
@@ -285,8 +290,8 @@ def test_missing_workers_with_other_kinds_of_leaves():
         tree = {"real": x, "complex": lax.complex(x, 2 * x), "number": 1.0}
         return dj.mix(tree, dj.topology.ring(4), active=active)
 
-    found = jax.vmap(mixed, axis_name="workers")(x, active)
-    expected = np.asarray(found["real"]) * (1 + 2j)
+    found = over_workers(mixed, x, active)
+    expected = found["real"] * (1 + 2j)
     np.testing.assert_allclose(found["complex"], expected, rtol=1e-6)
     np.testing.assert_allclose(found["number"], np.ones(4), rtol=1e-6)
 
@@ -320,7 +325,7 @@ def test_one_worker():
 def test_means_do_not_overflow(layout, dtype):
     """The mean of representable values is representable, even if their sum is not."""
     large = float(jnp.finfo(dtype).max) / 4
-    x = jnp.full((8, 4), large, dtype)
+    x = np.full((8, 4), large, dtype)
     means = {
         "average": dj.average,
         "complete": lambda x: dj.mix(x, dj.topology.complete(8)),
@@ -328,8 +333,9 @@ def test_means_do_not_overflow(layout, dtype):
     }
     if dtype == jnp.float32:
         x = x / 4  # the sum of eight is still finite: float32 is summed first
-    for name, mean in means.items():
-        found = np.asarray(LAYOUTS[layout](mean)(x), np.float32)
+    run = LAYOUTS[layout](lambda x: {name: mean(x) for name, mean in means.items()})
+    for name, mean in run(x).items():
+        found = np.asarray(mean, np.float32)
         expected = np.asarray(x, np.float32)
         np.testing.assert_allclose(found, expected, rtol=1e-2, err_msg=name)
 

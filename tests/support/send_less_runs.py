@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from tests.support.layouts import LAYOUTS
+from tests.support.layouts import LAYOUTS, batched
 
 N = 4
 
@@ -21,7 +21,8 @@ def outputs(tx, inputs, params):
             updates, state = tx.update(updates, state, params)
             return state, (updates, state)
 
-        return lax.scan(step, tx.init(params), inputs)[1]
+        start = batched(tx.init(params), jax.tree.leaves(inputs)[0])
+        return lax.scan(step, start, inputs)[1]
 
     num_workers = len(jax.tree.leaves(inputs)[0])
     return jax.device_get(LAYOUTS["vmap"](worker, num_workers)(inputs))

@@ -64,6 +64,7 @@ def test_every_algorithm_takes_the_steps_of_the_mean_gradients(name):
     x, noise = start(algorithm.shape)
     path, model = run(functools.partial(micro_steps, dj.accumulate(tx, K)))(x, noise)
     expected, evaluated = run(functools.partial(whole_steps, tx))(x, noise)
+    path = np.asarray(path)
     # Only the last of K micro-steps moves the parameters.
     np.testing.assert_allclose(path[:, K - 1 :: K], expected, atol=1e-5)
     before = np.concatenate([x[:, None], path[:, K - 1 : -1 : K]], 1)
@@ -83,10 +84,11 @@ def test_layouts_agree(name, layout):
     x, noise = start(algorithm.shape)
 
     def run(x, noise):
+        update = jax.jit(tx.update)  # traced again only if the types change
         state = tx.init(x)
         # A loop in Python: under varying-axis checks, a scan's state must vary at once.
         for each in noise.reshape(-1, 5):
-            updates, state = tx.update(x + each, state, x)
+            updates, state = update(x + each, state, x)
             x = x + updates
         return x
 
@@ -147,7 +149,7 @@ def collectives(jaxpr, in_cond=False):
 def test_half_precision_gradients_are_summed_in_float32():
     steps = 1024
     tx = dj.accumulate(optax.sgd(1.0), steps)
-    grads = jnp.ones([1], jnp.bfloat16)
+    grads = np.ones([1], jnp.bfloat16)
 
     def run(x):
         def step(state, _):
@@ -156,10 +158,12 @@ def test_half_precision_gradients_are_summed_in_float32():
 
         return lax.scan(step, tx.init(x), length=steps)[1][-1]
 
-    updates = jax.vmap(run, axis_name="workers")(jnp.zeros([2, 1], jnp.bfloat16))
+    updates = jax.jit(jax.vmap(run, axis_name="workers"))(
+        np.zeros([2, 1], jnp.bfloat16)
+    )
     assert updates.dtype == jnp.bfloat16
     # A sum in bfloat16 would stop at 256.
-    np.testing.assert_array_equal(updates.astype(np.float32), -np.ones((2, 1)))
+    np.testing.assert_array_equal(np.float32(updates), -np.ones((2, 1)))
 
 
 @pytest.mark.slow
@@ -202,8 +206,8 @@ def test_hyperparameters_may_be_wider_than_the_parameters(standard_promotion):
         updates, state = tx.update(x, tx.init(x), x)
         return updates, tx.update(x, state, x)[0]
 
-    ones = jnp.ones((4, 3), jnp.bfloat16)
-    first, second = jax.vmap(worker, axis_name="workers")(ones)
+    ones = np.ones((4, 3), jnp.bfloat16)
+    first, second = jax.device_get(LAYOUTS["vmap"](worker, 4)(ones))
     assert not first.any()
     np.testing.assert_allclose(second.astype(float), -0.1, rtol=1e-2)
 
@@ -267,7 +271,7 @@ def test_schedules_and_extra_arguments():
             path.append(updates)
         return jnp.stack(path)
 
-    path = jax.vmap(run, axis_name="w")(jnp.ones(2))
+    path = jax.jit(jax.vmap(run, axis_name="w"))(jnp.ones(2))
     np.testing.assert_allclose(path[0], [0.0, 1.0, 0.0, 1.0])
     assert seen
 

@@ -38,8 +38,8 @@ def test_agreement_of_complex_changes():
     def step(change):
         return dj.diagnostics(tx.update(change, tx.init(change))[1])
 
-    changes = jnp.array([[2j, 1 + 0j], [2j, -1 + 0j]])
-    close(jax.vmap(step, axis_name="workers")(changes)["agreement"], 4 / 5)
+    changes = np.complex64([[2j, 1], [2j, -1]])
+    close(jax.jit(jax.vmap(step, axis_name="workers"))(changes)["agreement"], 4 / 5)
 
 
 @pytest.mark.parametrize("wrap", [dj.measure_agreement, dj.adaptive_momentum])
@@ -67,7 +67,7 @@ def test_the_agreement_of_a_weighted_mean(wrap):
 def test_the_residual_is_what_compression_holds_back(dtype):
     """The squares of these changes exceed the range of float16."""
     tx = dj.measure_agreement(dj.error_feedback(C.top_k(k=1)))
-    changes = jnp.tile(jnp.array([300, 400], dtype), (N, 1, 1))
+    changes = np.tile(np.array([300, 400], dtype), (N, 1, 1))
     numbers = dj.diagnostics(outputs(tx, changes, changes[0, 0])[1])
     close(numbers["residual"], 3 / 5)
     close(numbers["agreement"], (4 / 5) ** 2)
@@ -115,7 +115,8 @@ def test_a_residual_that_cannot_be_measured_is_reported(caplog):
 
 
 def test_diagnostics_of_an_nnx_optimizer_inside_and_outside_a_step():
-    model = nnx.Linear(2, 4, use_bias=False, rngs=nnx.Rngs(0))
+    ones = nnx.initializers.ones
+    model = nnx.Linear(2, 4, use_bias=False, kernel_init=ones, rngs=nnx.Rngs(0))
     tx = dj.send_less(0.1, ratio=30, num_steps=10)
     workers = dj.Workers(N, devices=jax.devices()[:2])
     model, optimizer = workers.replicate(

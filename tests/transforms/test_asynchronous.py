@@ -62,7 +62,7 @@ def gradient(worker, x, k, lib=np):
 
 
 def replay(tx, num_workers, ticks, layout="vmap"):
-    """Returns params after each tick, `[n, ticks, d]`; final models; masters."""
+    """Returns params and masters after each tick, `[n, ticks, d]`, and final models."""
 
     def worker(_):
         params = jnp.asarray(START.tolist())
@@ -73,16 +73,16 @@ def replay(tx, num_workers, ticks, layout="vmap"):
             grads = gradient(me, params, k, jnp)
             updates, state = tx.update(grads, state, params)
             params = optax.apply_updates(params, updates)
-            return (params, state), params
+            return (params, state), (params, state.master)
 
         start = jax.tree.map(
             lambda x: WorkerAxis.bind("workers").varying(x), (params, tx.init(params))
         )
         times = jnp.arange(ticks, dtype=params.dtype)
-        (params, state), path = lax.scan(tick, start, times)
-        return path, dj.eval_params(state, params), state.master
+        (params, state), (path, masters) = lax.scan(tick, batched(start, me), times)
+        return path, masters, dj.eval_params(state, params)
 
-    return LAYOUTS[layout](worker, num_workers)(jnp.zeros(num_workers))
+    return jax.device_get(LAYOUTS[layout](worker, num_workers)(np.zeros(num_workers)))
 
 
 def expected(trace, optimizer, **options):
@@ -106,7 +106,7 @@ def expected(trace, optimizer, **options):
 def test_replay_equals_the_master(name, trace, x64, standard_promotion):
     trace, (inner, reference) = TRACES[trace], OPTIMIZERS[name]
     tx = dj.asynchronous(inner, trace)
-    path, evaluated, _ = replay(tx, trace.num_workers, len(trace))
+    path, _, evaluated = replay(tx, trace.num_workers, len(trace))
     iterates, held = expected(trace, reference)
     np.testing.assert_allclose(np.swapaxes(path, 0, 1), held[1:], rtol=0, atol=1e-10)
     np.testing.assert_allclose(
@@ -154,8 +154,7 @@ def test_no_delay_is_the_optimizer_itself_exactly(x64):
 @pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_4"])
 def test_masters_are_bitwise_equal(layout):
     trace = dj.traces.from_speeds([1, 1, 1, 2, 3, 3, 4, 9], 30, jitter=0.5)
-    _, _, masters = replay(dj.asynchronous(dj.amsgrad(0.1), trace), 8, 30, layout)
-    masters = np.asarray(masters)
+    _, masters, _ = replay(dj.asynchronous(dj.amsgrad(0.1), trace), 8, 30, layout)
     assert (masters == masters[:1]).all()
     assert np.isfinite(masters).all()
 
@@ -181,20 +180,19 @@ def test_masters_read_the_loss_of_the_worker_that_arrives(standard_promotion):
         start = jnp.zeros([])
         return lax.scan(step, (start, tx.init(start)), length=60)[0][1].master
 
-    masters = jax.vmap(worker, axis_name="workers")(jnp.arange(4.0))
+    masters = np.asarray(LAYOUTS["vmap"](worker, 4)(np.arange(4.0)))
     np.testing.assert_array_equal(masters, masters[0])
 
 
 def test_after_the_last_tick_nothing_changes():
     trace = dj.traces.round_robin(2, 5)
-    path, _, masters = replay(dj.asynchronous(dj.amsgrad(0.1), trace), 2, 9)
+    path, masters, _ = replay(dj.asynchronous(dj.amsgrad(0.1), trace), 2, 9)
     # After ticks 3 and 4, the workers send nothing more and keep the newest iterates.
     changes = (np.diff(path, axis=1) != 0).any(2)
     assert np.argwhere(changes).tolist() == [[0, 1], [0, 3], [1, 0], [1, 2]]
-    np.testing.assert_array_equal(path[0, -1], masters[0])
+    np.testing.assert_array_equal(path[0, -1], masters[0, -1])
     assert (masters == masters[0]).all()
-    _, _, sooner = replay(dj.asynchronous(dj.amsgrad(0.1), trace), 2, 5)
-    np.testing.assert_array_equal(masters, sooner)
+    np.testing.assert_array_equal(masters[:, -1], masters[:, 4])
 
 
 def test_unused_gradients_do_not_matter():
@@ -228,8 +226,8 @@ def test_ringleader_over_many_rounds():
         worker, gradient = given
         return tx.update(gradient, state, worker=worker)[::-1]
 
-    steps = lax.scan(step, tx.init(jnp.zeros(1)), (workers, jnp.float32(gradients)))[1]
-    np.testing.assert_allclose(jnp.cumsum(steps, 0), expected[1:], atol=1e-4)
+    steps = lax.scan(step, tx.init(jnp.zeros(1)), (workers, np.float32(gradients)))[1]
+    np.testing.assert_allclose(np.asarray(steps).cumsum(0), expected[1:], atol=1e-4)
 
 
 def test_many_delays_of_many_steps():
@@ -275,11 +273,14 @@ def test_delayed_gradients(delay, x64):
 def test_amsgrad_is_adam_while_second_moments_grow(x64, standard_promotion):
     ours, adam = dj.amsgrad(0.1, eps=0.0), optax.adam(0.1, eps=0.0)
     params = jnp.asarray(START.tolist())
-    states, ends = [ours.init(params), adam.init(params)], [params, params]
-    for k in range(1, 8):
-        for i, tx in enumerate((ours, adam)):
-            updates, states[i] = tx.update(jnp.full(D, 2.0**k), states[i], ends[i])
-            ends[i] = optax.apply_updates(ends[i], updates)
+    ends = []
+    for tx in (ours, adam):
+        update = jax.jit(tx.update)
+        end, state = params, tx.init(params)
+        for k in range(1, 8):
+            updates, state = update(np.full(D, 2.0**k), state, end)
+            end = optax.apply_updates(end, updates)
+        ends.append(end)
     np.testing.assert_allclose(ends[0], ends[1], rtol=1e-12)
 
 
@@ -290,12 +291,12 @@ def test_amsgrad_without_eps_leaves_entries_without_gradients():
 
 
 def test_amsgrad_divides_complex_gradients_by_their_magnitude():
-    grads = jnp.array([1j, 3 + 4j, -2 + 1j])
+    grads = np.complex64([1j, 3 + 4j, -2 + 1j])
     tx = dj.amsgrad(0.1)
     state = tx.init(grads)
     for _ in range(2):
-        updates, state = tx.update(grads, state)
-        expected = -0.1 * np.asarray(grads) / np.abs(grads)
+        updates, state = jax.jit(tx.update)(grads, state)
+        expected = -0.1 * grads / np.abs(grads)
         np.testing.assert_allclose(updates, expected, rtol=1e-4)
 
 
@@ -332,7 +333,8 @@ def test_a_recorded_run_is_replayed(x64):
             updates, state = tx.update(gradient(params, row), state, params)
             return (optax.apply_updates(params, updates), state), None
 
-        (params, state), _ = lax.scan(tick, (params, tx.init(params)), rows)
+        carry = batched((params, tx.init(params)), rows)
+        (params, state), _ = lax.scan(tick, carry, rows)
         return dj.eval_params(state, params)
 
     found = jax.jit(jax.vmap(worker, axis_name="workers"))(jnp.asarray(given))
@@ -353,7 +355,7 @@ def test_the_model_that_the_masters_optimizer_evaluates():
 
     replay = dj.asynchronous(inner, dj.traces.uniform_delay(0, 20))
     found, expected = (
-        jax.vmap(lambda x, tx=tx: run(tx, x), axis_name="workers")(jnp.zeros(1))
+        LAYOUTS["vmap"](functools.partial(run, tx), 1)(np.zeros(1))
         for tx in (replay, inner)
     )
     np.testing.assert_allclose(found, expected, rtol=1e-6)

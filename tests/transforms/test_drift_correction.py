@@ -2,7 +2,6 @@
 
 import functools
 
-import jax.numpy as jnp
 import numpy as np
 import pytest
 
@@ -22,7 +21,7 @@ close = functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-6)
     ids=str,
 )
 def test_the_sum_of_the_corrections_stays_0(compressor, dtype):
-    grads = jnp.asarray(normal((N, 1, 50)) + normal((N, 60, 50), seed=1), dtype)
+    grads = (normal((N, 1, 50)) + normal((N, 60, 50), seed=1)).astype(dtype)
     tx = dj.drift_correction(compressor, period=3)
     corrections = outputs(tx, grads, grads[0, 0])[1].correction
     assert np.abs(corrections).max() > 1

@@ -166,8 +166,8 @@ def test_small_updates_do_not_vanish(detach):
         (x, state), _ = jax.lax.scan(step, (x, tx.init(x)), length=1000)
         return dj.eval_params(state, x)
 
-    start = jnp.full((2, 64), 1.5)
-    moved = start - jax.vmap(worker, axis_name="workers")(start)
+    start = np.full((2, 64), 1.5, np.float32)
+    moved = start - np.asarray(LAYOUTS["vmap"](worker, 2)(start))
     # The last 15 updates or so are still in the residual.
     np.testing.assert_allclose(moved.mean(), 0.01, rtol=0.1)
 
@@ -188,7 +188,7 @@ def test_partial_feedback_weighs_what_remained_after_an_exchange(period):
             models.append(dj.eval_params(state, p))
         return jnp.stack(models)
 
-    found = jax.vmap(run, axis_name="workers")(jnp.zeros(2))
+    found = jax.jit(jax.vmap(run, axis_name="workers"))(jnp.zeros(2))
     np.testing.assert_allclose(found, [[1, 1.5]] * 2, rtol=1e-6)
 
 
@@ -199,7 +199,7 @@ def test_another_seed_selects_other_entries():
         def worker(u):
             return tx.update(u, tx.init(u))[0]
 
-        return jax.vmap(worker, axis_name="workers")(jnp.ones((2, 80)))
+        return jax.jit(jax.vmap(worker, axis_name="workers"))(np.ones((2, 80)))
 
     np.testing.assert_array_equal(sent(3), sent(3))
     assert not np.array_equal(sent(3), sent(4))

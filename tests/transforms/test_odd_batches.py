@@ -2,9 +2,9 @@
 
 import re
 
-import jax.numpy as jnp
 import numpy as np
 import pytest
+from jax import lax
 
 import decentral_jax as dj
 
@@ -15,14 +15,16 @@ def epoch(order, batch_size):
     """Returns the examples of each worker in the second epoch."""
 
     def run(data):
-        state = order.init(data[0])
-        for _ in range(-(-EXAMPLES // batch_size)):
+        def step(state, _):
             grads = data[dj.next_examples(state, batch_size)]
-            _, state = order.update(grads, state, data[0])
+            return order.update(grads, state, data[0])[1], None
+
+        steps = -(-EXAMPLES // batch_size)
+        state, _ = lax.scan(step, order.init(data[0]), length=steps)
         return dj.next_examples(state, EXAMPLES)
 
     data = np.random.default_rng(0).normal(size=(N, EXAMPLES, 3))
-    return dj.Workers(N).spmd(run)(jnp.asarray(data, jnp.float32))
+    return dj.Workers(N).spmd(run)(data.astype(np.float32))
 
 
 def assert_permutations(orders):

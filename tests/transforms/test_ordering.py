@@ -21,7 +21,7 @@ from tests.support.example_orders import (
     orders,
     unflatten,
 )
-from tests.support.layouts import LAYOUTS
+from tests.support.layouts import LAYOUTS, batched
 
 DIMENSION = {"bias": (3,), "kernel": (2, 4)}
 
@@ -162,14 +162,14 @@ def test_the_stored_sum_begins_with_large_leaves(monkeypatch):
     tx = dj.pair_balance(4)
     state = tx.init({name: x[0] for name, x in grads.items()})
     update = jax.jit(jax.vmap(tx.update, axis_name="workers"))
-    state = update(*jax.tree.map(lambda x: x[None], (grads, state)))[1]
+    state = update(*jax.tree.map(lambda x: np.asarray(x)[None], (grads, state)))[1]
     expected = [1, 2, 3, 4, 9, 10, 11, 0, 5, 6, 7, 8]
-    assert state.balance.running[0].tolist() == expected
+    assert state.balance.running.tolist() == [expected]
 
 
 def test_random_orders_differ_between_workers_and_epochs():
     tx = dj.random_reshuffling(20)
-    vectors = jnp.zeros((4, 3, 20, SIZE))
+    vectors = np.zeros((4, 3, 20, SIZE), np.float32)
     found = LAYOUTS["vmap"](orders(tx, 5, 20), 4)(vectors)
     later = np.asarray(found)[:, 1:].reshape(-1, 20)
     assert len({tuple(order) for order in later}) == len(later)
@@ -195,12 +195,12 @@ def test_d_grab_passes_on_the_mean_over_workers(name, layout):
 @pytest.mark.parametrize("name", ["grab", "pair_balance", "random"])
 def test_other_orders_pass_on_each_workers_mean(name):
     tx = dj.random_reshuffling(6) if name == "random" else METHODS[name][0](6, 8)
-    grads = jnp.arange(8.0)[:, None] * jnp.array([1.0, 3.0])
+    grads = np.float32(np.outer(np.arange(8), [1, 3]))
 
     def worker(grads):
         return tx.update(grads, tx.init(grads[0]))[0]
 
-    found = jax.vmap(worker, axis_name="workers")(grads)
+    found = jax.jit(jax.vmap(worker, axis_name="workers"))(grads)
     np.testing.assert_allclose(found, 2.0 * np.arange(8))
 
 
@@ -238,7 +238,7 @@ def test_gradients_of_dense_layers_are_rearranged_once(name):
         return tx.update(lax.optimization_barrier(grads), tx.init(kernel))
 
     step = jax.jit(jax.vmap(worker, axis_name="workers"))
-    compiled = step.lower(jnp.ones((4, 4, 256)), jnp.ones((4, 4, 128))).compile()
+    compiled = step.lower(np.ones((4, 4, 256)), np.ones((4, 4, 128))).compile()
     gradients = 4 * 4 * kernel.nbytes
     assert compiled.memory_analysis().temp_size_in_bytes < 2.2 * gradients
 
@@ -262,10 +262,10 @@ def test_all_workers_receive_sketches_or_differences(options, kept):
 
 def test_one_device_balances_gathered_vectors_once():
     """Not once per worker, although each worker's state holds the whole sum."""
-    n, vectors = 16, jnp.ones((16, 2, 1000))
+    n, vectors = 16, np.ones((16, 2, 1000), np.float32)
 
     def operations(tx):
-        state = jax.vmap(tx.init)(vectors[:, 0])
+        state = jax.eval_shape(jax.vmap(tx.init), vectors[:, 0])
         step = jax.jit(jax.vmap(tx.update, axis_name="workers"))
         return step.lower(vectors, state).compile().cost_analysis()["flops"]
 
@@ -310,7 +310,8 @@ def test_sketches_of_a_dense_layers_gradients():
     rng, k = np.random.default_rng(0), 64
     inputs = np.abs(rng.normal(size=(2, 2000, 64, 1)))  # after a ReLU
     x, y = (inputs * rng.normal(size=(2, 2000, 1, 32))).reshape(2, 2000, -1)
-    found = [np.asarray(balancing.sketched([jnp.asarray(z)], k)) for z in (x, y)]
+    sketch = jax.jit(lambda z: balancing.sketched([z], k))
+    found = [np.asarray(sketch(z)) for z in (x, y)]
     norms = np.linalg.norm(x, axis=1) * np.linalg.norm(y, axis=1)
     error = ((found[0] * found[1]).sum(1) - (x * y).sum(1)) / norms
     assert np.sqrt(np.mean(error**2)) < 1.5 / np.sqrt(k)
@@ -333,9 +334,9 @@ def test_inf_and_nan_do_not_remain_in_the_sums(name, layout):
             return state, state.balance
 
         state = WorkerAxis.bind("workers").varying(tx.init(vectors[0]))
-        return lax.scan(step, state, length=7)[1]
+        return lax.scan(step, batched(state, vectors), length=7)[1]
 
-    sums = LAYOUTS[layout](run, 4)(vectors)
+    sums = jax.device_get(LAYOUTS[layout](run, 4)(vectors))
     assert all(np.isfinite(x).all() for x in jax.tree.leaves(sums))
     # They go on after such an example.
     assert np.abs(np.diff(sums.running[:, 2:4], axis=1)).sum() > 0
@@ -351,10 +352,10 @@ def test_next_examples_through_a_chain():
         return dj.next_examples(state, 2), tx.update(grads, state, jnp.zeros(2))[1]
 
     step = jax.jit(jax.vmap(step, axis_name="workers"))
-    state = jax.tree.map(lambda x: x[None], state)
+    state = jax.tree.map(lambda x: np.asarray(x)[None], state)
     for _ in range(4):
         chosen, state = step(state)
-        seen.append(chosen[0].tolist())
+        seen.append(chosen.tolist()[0])
     assert seen[:3] == [[0, 1], [2, 3], [4, 0]]
     assert state[0][0].epoch.tolist() == [1]
     assert state[0][0].position.tolist() == [2]

@@ -57,9 +57,12 @@ def test_a_stored_sum_of_weights_less_their_number_continues(weights):
 @pytest.mark.quick
 @pytest.mark.parametrize(("done", "steps"), [(7, 2), (6, 2), (4, 3), (1, 1), (3, 12)])
 def test_a_sum_continues_with_another_number_of_steps(done, steps):
-    _, state = updates_of(dj.accumulate(optax.sgd(1.0), 8), np.ones(done, np.float32))
-    tx = dj.accumulate(optax.sgd(1.0), steps)
-    updates, _ = updates_of(tx, np.ones(12, np.float32), state)
+    def accumulate(steps):
+        tx = dj.accumulate(optax.sgd(1.0), steps)
+        return tx._replace(update=jax.jit(tx.update))
+
+    _, state = updates_of(accumulate(8), np.ones(done, np.float32))
+    updates, _ = updates_of(accumulate(steps), np.ones(12, np.float32), state)
     expected = np.where((done + np.arange(1, 13)) % steps, 0, -1)
     np.testing.assert_allclose(updates, expected, rtol=1e-6)
 
