@@ -17,6 +17,7 @@ from flax.training.train_state import TrainState
 
 import decentral_jax as dj
 from decentral_jax.checkpoints import Checkpoints
+from tests.support.layers import linear_layer
 
 
 def on_one_device(number):
@@ -227,7 +228,7 @@ def distillation(algorithm, scale):
     objects = {}
     for name, bias in BIASES.items():
         init = nnx.initializers.constant(scale * bias)
-        objects[name] = nnx.Linear(2, 1, bias_init=init, rngs=nnx.Rngs(0))
+        objects[name] = linear_layer(2, 1, bias_init=init)
     tx = ALGORITHMS[algorithm]()
     return objects | {"optimizer": nnx.Optimizer(objects["trained"], tx, wrt=nnx.Param)}
 
@@ -272,7 +273,7 @@ def test_other_workers_continue_the_trained_model(tmp_path, algorithm, arrangeme
 
 def test_a_teacher_of_another_width_needs_no_choice(tmp_path):
     def state(workers):
-        wide, narrow = (nnx.Linear(size, 1, rngs=nnx.Rngs(0)) for size in (8, 2))
+        wide, narrow = (linear_layer(size, 1) for size in (8, 2))
         tx = ALGORITHMS["a hidden model"]()
         return workers.replicate(
             (wide, narrow, nnx.Optimizer(narrow, tx, wrt=nnx.Param))

@@ -21,6 +21,7 @@ from tests.support.checkpoint_states import (
     save,
     varied,
 )
+from tests.support.layers import linear_layer
 
 
 @pytest.mark.parametrize(
@@ -95,9 +96,7 @@ def test_states_of_other_types_are_refused(tmp_path, name):
 def test_a_wider_layer_is_refused_by_its_shape(tmp_path):
     """An nnx layer also has its sizes among its static fields."""
     workers = dj.Workers(2)
-    saved, like = (
-        workers.replicate(nnx.Linear(size, 1, rngs=nnx.Rngs(0))) for size in (24, 32)
-    )
+    saved, like = (workers.replicate(linear_layer(size, 1)) for size in (24, 32))
     expected = r"kernel\S* it has shape \(24, 1\) .* expected shape \(32, 1\)"
     with Checkpoints(tmp_path, workers) as checkpoints:
         checkpoints.save(1, saved)
@@ -109,7 +108,7 @@ class Layers(nnx.Module):
     """A model, whose fields that are not arrays may change between runs."""
 
     def __init__(self, rate=0.5, activation=nnx.relu, dtype=None):
-        self.linear = nnx.Linear(3, 4, dtype=dtype, rngs=nnx.Rngs(0))
+        self.linear = linear_layer(3, 4, dtype=dtype)
         self.dropout = nnx.Dropout(rate, rngs=nnx.Rngs(1))
         self.activation = activation
 

@@ -24,6 +24,7 @@ import decentral_jax as dj
 from decentral_jax import launch
 from decentral_jax.checkpoints import Checkpoints, _bucket, _files, migrate
 from decentral_jax.checkpoints._files import DIGESTS, NOTES
+from tests.support.layers import linear_layer
 
 ROOT = Path(__file__).parents[2]
 ONES = np.ones((2, 3), np.float32)
@@ -346,9 +347,9 @@ def test_parts_returns_something_else(tmp_path):
 def model_and_optimizer(hidden):
     """Returns a model with a bias of 0, and an optimizer that hides another bias."""
     init = nnx.initializers.constant(hidden)
-    model = nnx.Linear(1, 1, bias_init=init, rngs=nnx.Rngs(0))
+    model = linear_layer(1, 1, bias_init=init)
     optimizer = nnx.Optimizer(model, TX, wrt=nnx.Param)
-    return nnx.Linear(1, 1, rngs=nnx.Rngs(0)), optimizer
+    return linear_layer(1, 1), optimizer
 
 
 @pytest.mark.parametrize("split", [False, True])

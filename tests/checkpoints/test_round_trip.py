@@ -92,7 +92,7 @@ def test_random_keys(tmp_path):
             checkpoints.restore(params, raw)
     assert found is not None
     assert found.opt_state["key"].dtype == keys.dtype
-    draws = jax.vmap(jax.random.normal)
+    draws = jax.vmap(jax.random.bits)
     np.testing.assert_array_equal(draws(found.opt_state["key"]), draws(keys))
 
 

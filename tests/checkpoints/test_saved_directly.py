@@ -13,6 +13,7 @@ from flax import nnx, serialization
 
 import decentral_jax as dj
 from tests.support import saved_directly
+from tests.support.layers import linear_layer
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +79,7 @@ def test_parameters_in_the_state_of_accumulate_are_not_new():
 @pytest.mark.parametrize("form", ["optimizer", "state", "dictionary"])
 def test_new_fields_are_known_in_an_nnx_optimizer(form):
     tx = dj.accumulate(dj.accumulate(optax.sgd(0.1), 2), 2)
-    like = nnx.Optimizer(nnx.Linear(1, 1, rngs=nnx.Rngs(0)), tx, wrt=nnx.Param)
+    like = nnx.Optimizer(linear_layer(1, 1), tx, wrt=nnx.Param)
     like = like if form == "optimizer" else nnx.state(like)
     like = nnx.to_pure_dict(like) if form == "dictionary" else like
 

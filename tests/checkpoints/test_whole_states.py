@@ -14,6 +14,7 @@ from flax.training.train_state import TrainState
 import decentral_jax as dj
 from decentral_jax.checkpoints import Checkpoints
 from tests.support.checkpoint_states import as_numbers, assert_equal, make_ef, varied
+from tests.support.layers import linear_layer
 
 
 class Trained(TrainState):
@@ -25,7 +26,7 @@ class Trained(TrainState):
 class Net(nnx.Module):
     def __init__(self):
         rngs = nnx.Rngs(0)
-        self.linear = nnx.Linear(3, 2, rngs=rngs)
+        self.linear = linear_layer(3, 2)
         self.norm = nnx.BatchNorm(2, rngs=rngs)
         self.dropout = nnx.Dropout(0.5, rngs=rngs)
 
@@ -146,7 +147,7 @@ def test_whole_states_with_another_number_of_workers(tmp_path, kind, numbers):
         elif any(word in path for word in ("trace", "residual")) or (
             "count" in path and "rngs" not in path
         ):
-            assert not np.any(x), path
+            assert not np.asarray(x).any(), path
             seen.add("fresh")
         elif "detach" in path:
             np.testing.assert_array_equal(x, np.full(x.shape, 0.3, x.dtype), path)

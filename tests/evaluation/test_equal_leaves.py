@@ -21,11 +21,11 @@ LOCAL = {
 
 
 def normal(*shape, dtype="float32"):
-    return jnp.asarray(np.random.default_rng(0).normal(size=shape), dtype)
+    return np.random.default_rng(0).normal(size=shape).astype(dtype)
 
 
 def copies(x, count):
-    return jnp.stack([x] * count)
+    return np.stack([x] * count)
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
@@ -46,10 +46,10 @@ def test_a_layer_that_workers_train_alone_is_averaged(local, layout):
 @pytest.mark.parametrize(("count", "devices"), [(3, 3), (7, 7), (41, 1), (21, 3)])
 def test_equal_leaves_keep_their_bits(count, devices, dtype):
     workers = dj.Workers(count, devices=jax.devices()[:devices])
-    special = jnp.asarray([np.nan, -0.0, np.inf], dtype)
-    frozen = jnp.concatenate([normal(500, dtype=dtype), special])
+    special = np.array([np.nan, -0.0, np.inf], dtype)
+    frozen = np.concatenate([normal(500, dtype=dtype), special])
     params = {"frozen": copies(frozen, count), "own": normal(count, 4, dtype=dtype)}
-    params["empty"] = jnp.zeros((count, 0), dtype)
+    params["empty"] = np.zeros((count, 0), dtype)
     found = workers.spmd(lambda p: dj.eval_params(NO_STATE, p))(params)
     assert np.array(found["frozen"]).tobytes() == np.array(params["frozen"]).tobytes()
     expected = np.array(params["own"]).astype(complex).mean(0)
@@ -62,15 +62,17 @@ def test_similar_leaves_are_not_taken_for_equal(dtype, x64):
     """Sums and exclusive ors of the bits would miss some of these differences."""
     x = normal(4, 4, dtype=dtype)
     others = {
-        "one entry": x.at[3, 3].multiply(2),
+        "one entry": x.copy(),
         "swapped rows": x[::-1],
         "transposed": x.T,
         "all signs": -x,
-        "two signs": x.at[0, :2].multiply(-1),
+        "two signs": x.copy(),
     }
+    others["one entry"][3, 3] *= 2
+    others["two signs"][0, :2] *= -1
     if dtype == "complex64":
         others["imaginary part"] = x + 1j
-    pairs = {name: jnp.stack([x, other]) for name, other in others.items()}
+    pairs = {name: np.stack([x, other]) for name, other in others.items()}
     both = dj.Workers(2).spmd(lambda t: (averaged(t, "workers"), dj.average(t)))
     jax.tree.map(np.testing.assert_array_equal, *both(pairs))
 

@@ -13,6 +13,7 @@ from jax import lax
 
 import decentral_jax as dj
 from tests.support.averaged_shapes import averaged_shapes
+from tests.support.layers import linear_layer
 from tests.support.layouts import LAYOUTS, batched, named
 from tests.support.registry import ALGORITHMS
 
@@ -58,7 +59,8 @@ def test_frozen_leaves_are_kept_and_change_nothing(name, wrapper):
         )
     else:
         with_frozen = optax.partition({True: tx, False: optax.set_to_zero()}, trained)
-    head, backbone = jnp.zeros(4), jax.random.normal(jax.random.key(0), 6)
+    head = jnp.zeros(4)
+    backbone = jnp.asarray(np.random.default_rng(0).standard_normal(6, np.float32))
     expected, _ = train(tx, {"head": head}, "vmap", algorithm.shape)
     params = {"backbone": backbone, "head": head}
     found, after = train(with_frozen, params, "vmap", algorithm.shape)
@@ -393,7 +395,7 @@ def plain(tx, target):
 
 def test_orders_are_found_in_an_nnx_optimizer():
     tx = optax.chain(dj.pair_balance(6), optax.sgd(0.1))
-    optimizer = nnx.Optimizer(nnx.Linear(2, 3, rngs=nnx.Rngs(0)), tx, wrt=nnx.Param)
+    optimizer = nnx.Optimizer(linear_layer(2, 3), tx, wrt=nnx.Param)
     np.testing.assert_array_equal(dj.next_examples(optimizer.opt_state, 2), [0, 1])
 
 

@@ -14,8 +14,8 @@ def example_state(workers, tx=None):
     tx = tx or optax.sgd(0.1, momentum=0.9)
     n = workers.num_workers
     params = {
-        "w": jnp.arange(3.0 * n).reshape(n, 3),
-        "b": jnp.arange(n, dtype=jnp.bfloat16),
+        "w": np.arange(3 * n, dtype=np.float32).reshape(n, 3),
+        "b": np.arange(n).astype(jnp.bfloat16),
     }
     params = workers.shard(params)
     opt_state = workers.spmd(tx.init)(params)
@@ -79,15 +79,14 @@ def varied(trees, number):
     """Makes floating-point leaves and keys differ between workers; integers are 7."""
 
     def vary(x):
-        index = jnp.arange(number)
+        index = np.arange(number, dtype=np.int32)
         if jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
             return jax.vmap(jax.random.key)(index)
         if jnp.issubdtype(x.dtype, jnp.integer):
             return jnp.full_like(x, 7)
         index = index.reshape(number, *[1] * (x.ndim - 1)).astype(x.dtype)
-        return (
-            x + index + jnp.arange(x.size / number).reshape(x.shape[1:]).astype(x.dtype)
-        )
+        entry = np.arange(x.size / number).reshape(x.shape[1:]).astype(x.dtype)
+        return jax.device_put(np.asarray(x) + index + entry, x.sharding)
 
     return jax.tree.map(vary, trees)
 

@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec as P
 
 import decentral_jax as dj
 from decentral_jax.workers import _copies
+from tests.support.layers import linear_layer
 from tests.support.layouts import named, nested_vmap
 from tests.support.registry import ALGORITHMS
 
@@ -50,7 +51,7 @@ def test_nothing_else_is_reported(reports):
 
 
 def test_a_model_apart_from_its_optimizer_is_reported(reports):
-    model = nnx.Linear(2, 2, rngs=nnx.Rngs(0))
+    model = linear_layer(2, 2)
     optimizer = nnx.ModelAndOptimizer(model, optax.sgd(0.1))
     dj.Workers(2).replicate(optimizer)
     dj.Workers(2).replicate((nnx.clone(model), optimizer))
@@ -124,7 +125,7 @@ def test_arrays_stay_split():
 def test_specs_may_have_the_form_of_a_module():
     """Modules can be called, but a function of arrays is something else."""
     workers = dj.Workers(4, inner={"fsdp": 2})
-    model = nnx.Linear(8, 16, rngs=nnx.Rngs(0))
+    model = linear_layer(8, 16)
     rows = jax.tree.map(lambda x: P("fsdp") if x.ndim == 2 else P(), model)
     for specs in (rows, lambda x: P("fsdp") if x.ndim == 2 else P()):
         found = workers.replicate(model, specs=specs)

@@ -1,5 +1,6 @@
 """`spmd(in_place=...)` with several workers, and the rule without the argument."""
 
+import functools
 import inspect
 import re
 from pathlib import Path
@@ -13,6 +14,7 @@ from flax import errors, nnx
 
 import decentral_jax as dj
 from decentral_jax.workers import _arguments
+from tests.support.layers import linear_layer
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -38,7 +40,7 @@ def workers():
 
 
 def linear():
-    return nnx.Linear(3, 3, rngs=nnx.Rngs(0))
+    return linear_layer(3, 3)
 
 
 def pair(workers):
@@ -61,8 +63,10 @@ def assert_close(found, expected):
         np.testing.assert_allclose(x, y, rtol=1e-5, atol=1e-7)
 
 
-def after_steps(workers, steps):
-    """The objects after steps that return them."""
+@functools.cache
+def after_steps(layout, steps):
+    """The objects after steps that return them. Tests must not change the result."""
+    workers = LAYOUTS[layout]()
 
     def step(model, optimizer, x):
         update(model, optimizer, x)
@@ -90,7 +94,7 @@ def test_all_changes_stay_in_every_layout(layout, specialize):
         assert returned is model
         np.testing.assert_allclose(noise, jax.random.normal(alone.noise()), rtol=1e-5)
     assert rngs.noise.count.shape == ()
-    assert_close((model, optimizer), after_steps(workers, 3))
+    assert_close((model, optimizer), after_steps(layout, 3))
 
 
 @pytest.mark.parametrize("in_place", [None, True])
@@ -111,7 +115,7 @@ def test_what_a_step_logs_does_not_decide_whether_it_trains(workers, in_place, c
     step, objects = workers.spmd(step, in_place=in_place), pair(workers)
     for _ in range(3):
         step(*objects, X)
-    assert_close(objects, after_steps(workers, 3))
+    assert_close(objects, after_steps("one device", 3))
     assert not caplog.messages
 
 
@@ -195,7 +199,7 @@ def test_programs_compiled_ahead_of_time_write_their_changes(workers, in_place):
     for _ in range(3):
         total, _ = compiled(model, optimizer, X)
     np.testing.assert_allclose(total, X.sum((1, 2)), rtol=1e-5)
-    assert_close((model, optimizer), after_steps(workers, 3))
+    assert_close((model, optimizer), after_steps("one device", 3))
 
 
 def test_no_tracer_escapes_through_an_attribute(workers):

@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec as P
 import decentral_jax as dj
 from benchmarks.tpu.collectives import groups
 from decentral_jax.checkpoints import Checkpoints
+from tests.support.layers import linear_layer
 from tests.support.layouts import batched, named, nested_vmap
 from tests.support.registry import ALGORITHMS
 
@@ -99,7 +100,7 @@ def test_an_nnx_optimizer_is_split_by_a_function():
         optimizer.update(model, nnx.grad(lambda model: model.kernel[...].sum())(model))
 
     workers = dj.Workers(4, inner={"fsdp": 2})
-    model = nnx.Linear(4, 2, rngs=nnx.Rngs(0))
+    model = linear_layer(4, 2)
     before = np.asarray(model.kernel[...])
     tx = dj.sharded(dj.d_psgd(optax.sgd(0.1, momentum=0.9), RING), specs)
     model = workers.replicate(model, specs=specs)

@@ -9,6 +9,7 @@ from flax import nnx
 from flax.training.train_state import TrainState
 
 import decentral_jax as dj
+from tests.support.layers import linear_layer
 
 N = 4
 BATCH = np.ones((N, 2, 3), np.float32)
@@ -16,7 +17,7 @@ BATCH = np.ones((N, 2, 3), np.float32)
 
 @pytest.fixture(scope="module")
 def state():
-    model = nnx.Linear(3, 1, rngs=nnx.Rngs(0))
+    model = linear_layer(3, 1)
     tx = dj.local_sgd(optax.sgd(0.1, 0.9), period=2)
     optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
     workers = dj.Workers(N)
@@ -109,7 +110,7 @@ def test_donated_objects_keep_frozen_parameters(specialize):
         optimizer.update(model, gradient(model, batch))
 
     step = workers.spmd(train_step, donate_argnums=(0, 2), specialize=specialize)
-    model = nnx.Linear(3, 1, rngs=nnx.Rngs(0))
+    model = linear_layer(3, 1)
     optimizer = nnx.Optimizer(model, dj.local_sgd(0.1, period=2), wrt=bias)
     copy, optimizer = workers.replicate((model, optimizer))
     for _ in range(3):

@@ -12,6 +12,7 @@ from flax import linen, nnx
 from flax.training.train_state import TrainState
 
 import decentral_jax as dj
+from tests.support.layers import linear_layer, numpy_normal
 
 N = 4
 X = np.arange(48, dtype=np.float32).reshape(16, 3)
@@ -87,7 +88,7 @@ def test_a_parameter_has_one_role():
 
 class Model(nnx.Module):
     def __init__(self, rngs):
-        self.linear = nnx.Linear(3, 2, rngs=rngs)
+        self.linear = linear_layer(3, 2)
         self.norm = nnx.BatchNorm(2, momentum=0.5, rngs=rngs)
         self.dropout = nnx.Dropout(0.0, rngs=rngs)
 
@@ -178,7 +179,7 @@ class Statistics(TrainState):
 @pytest.mark.parametrize("num_devices", [1, 4])
 def test_an_ordinary_linen_program(num_devices):
     workers = workers_on(num_devices)
-    net = linen.Dense(2)
+    net = linen.Dense(2, kernel_init=numpy_normal)
     state = Statistics.create(
         apply_fn=net.apply,
         params=net.init(jax.random.key(0), X),
@@ -239,7 +240,7 @@ def test_models_of_named_tuples_and_of_other_axes(workers):
     assert (one.opt_state, one.key) == (None, key)
     params = workers.model(state.opt_state, state.params)
     np.testing.assert_array_equal(params["w"], one.params["w"])
-    model = nnx.Linear(3, 2, rngs=nnx.Rngs(0))
+    model = linear_layer(3, 2)
     pair = workers.replicate((nnx.Optimizer(model, tx, wrt=nnx.Param), model))
     np.testing.assert_array_equal(workers.model(*pair)(X), model(X))
 

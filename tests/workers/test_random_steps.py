@@ -14,8 +14,10 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx
+from jax.extend.random import define_prng_impl
 
 import decentral_jax as dj
+from tests.support.layers import linear_layer
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -25,10 +27,48 @@ KERNELS = nnx.All(nnx.Param, nnx.PathContains("kernel"))
 VECTORS = nnx.All(nnx.Param, nnx.Not(nnx.PathContains("kernel")))
 
 
+def scrambled(x):
+    x = x * np.uint32(0x9E3779B1)
+    return x ^ (x >> 15)
+
+
+def random_bits(key, width, shape):
+    assert width == 32
+    return scrambled(key[0] ^ scrambled(key[1] + counters(shape)))
+
+
+def counters(shape):
+    return np.arange(np.prod(shape), dtype=np.uint32).reshape(shape)
+
+
+# JAX's default generator would take a third of the time of compiling a step.
+SIMPLE_PRNG = define_prng_impl(
+    key_shape=(2,),
+    seed=lambda seed: jnp.uint32(seed) + np.uint32([1, 2]),
+    split=lambda key, shape: random_bits(key, 32, (*shape, 2)),
+    random_bits=random_bits,
+    fold_in=lambda key, data: scrambled(key + jnp.uint32(data)),
+)
+
+
+class MeanNorm(nnx.Module):
+    """Has state and modes like `nnx.BatchNorm`, whose gradient compiles far longer."""
+
+    def __init__(self):
+        self.mean = nnx.BatchStat(jnp.zeros(2))
+        self.bias = nnx.Param(jnp.zeros(2))
+        self.use_running_average = False
+
+    def __call__(self, x):
+        if not self.use_running_average:
+            self.mean[...] = jax.lax.stop_gradient(self.mean[...] + x.mean(0)) / 2
+        return x - self.mean[...] + self.bias[...]
+
+
 class Model(nnx.Module):
     def __init__(self, rngs):
-        self.linear = nnx.Linear(2, 2, rngs=rngs)
-        self.norm = nnx.BatchNorm(2, momentum=0.5, rngs=rngs)
+        self.linear = linear_layer(2, 2)
+        self.norm = MeanNorm()
         self.dropout = nnx.Dropout(0.25, rngs=rngs)
         self.seen = nnx.data(jnp.zeros((), jnp.int32))
         self.unused = nnx.BatchStat(jnp.ones(2))
@@ -39,7 +79,7 @@ class Model(nnx.Module):
 
 @functools.cache
 def initial_objects():
-    model = Model(nnx.Rngs(0))
+    model = Model(nnx.Rngs(jax.random.key(0, impl=SIMPLE_PRNG)))
     injected = optax.inject_hyperparams(optax.sgd)(0.1, momentum=0.5)
     guarded = optax.chain(dj.zero_nonfinite_updates(), injected)
     return {
@@ -48,7 +88,7 @@ def initial_objects():
         "second": nnx.Optimizer(model, optax.sgd(0.05), wrt=VECTORS),
         "ema": nnx.EMA(model, 0.5, only=nnx.Param),
         "metrics": nnx.MultiMetric(loss=nnx.metrics.Average("loss")),
-        "rngs": nnx.Rngs(noise=1),
+        "rngs": nnx.Rngs(noise=jax.random.key(1, impl=SIMPLE_PRNG)),
     }
 
 

@@ -19,6 +19,7 @@ from flax.training.train_state import TrainState
 import decentral_jax as dj
 from decentral_jax import launch
 from decentral_jax.workers._layout import chosen
+from tests.support.layers import linear_layer
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -37,7 +38,7 @@ def four():
 
 
 def linear():
-    return nnx.Linear(2, 2, rngs=nnx.Rngs(0))
+    return linear_layer(2, 2)
 
 
 def pair():

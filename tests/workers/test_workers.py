@@ -9,6 +9,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 import decentral_jax as dj
 from tests.support import kinds_of_leaves
+from tests.support.layers import linear_layer
 from tests.support.workers import workers_on
 
 
@@ -232,5 +233,5 @@ def test_modules_that_share_variables_are_refused(kind):
 
 def test_two_copies_of_a_module_are_accepted():
     """Such as the model and its moving average."""
-    model = nnx.Linear(2, 2, rngs=nnx.Rngs(0))
+    model = linear_layer(2, 2)
     workers_on(1).replicate((model, {"average": model}))
