@@ -619,6 +619,16 @@ def table():
         yield f"{name} of another state", call, expected
 
 
+@pytest.fixture
+def unfiltered_tracebacks():
+    """JAX takes longer to remove its own frames than most rows take to raise."""
+    before = jax.config.jax_traceback_filtering
+    jax.config.update("jax_traceback_filtering", "off")
+    yield
+    jax.config.update("jax_traceback_filtering", before)
+
+
+@pytest.mark.usefixtures("unfiltered_tracebacks")
 @pytest.mark.parametrize(
     ("call", "expected"), [pytest.param(*row, id=name) for name, *row in table()]
 )

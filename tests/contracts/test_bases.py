@@ -89,13 +89,11 @@ def run(tx, case, average=False):
         late = jax.tree.map(lambda x: x[-STEPS // 3 :].mean(0), path)
         return late, getattr(carry[0], "fast", carry[0])
 
-    curvatures, targets, noise = jax.tree.map(
-        lambda x: jnp.asarray(x, jnp.float32), (CURVATURES, TARGETS, NOISE)
-    )
+    curvatures, targets, noise = jax.tree.map(np.float32, (CURVATURES, TARGETS, NOISE))
     noise = jax.tree.map(lambda x: x * case.noise, noise)
     workers = jax.vmap(worker, axis_name="workers")
     both = jax.jit(jax.vmap(workers, in_axes=(0, None)))
-    late, last = both(targets, noise)
+    late, last = jax.device_get(both(targets, noise))
     bias = [late[k].mean(1) - TARGETS[k].mean(1) for k in SHAPES]
     spread = [last[k] - last[k].mean(1, keepdims=True) for k in SHAPES]
     return Run(*(_largest(x) for x in (bias, spread)))
@@ -444,7 +442,7 @@ def sophia_steps(tx, targets, loss):
         start = batched((jnp.zeros(3), tx.init(jnp.zeros(3))), target)
         return lax.scan(body, start, length=20)[1]
 
-    return jax.vmap(run, axis_name="workers")(targets)
+    return np.asarray(jax.jit(jax.vmap(run, axis_name="workers"))(targets))
 
 
 @pytest.mark.parametrize("name", ["all_reduce_sgd", "sgd_ia"])
@@ -452,7 +450,7 @@ def test_a_loss_to_differentiate_is_the_mean_loss(name, standard_promotion):
     """Each worker's own loss would drive models apart that must stay equal."""
     base = contrib.sophia(0.1, gamma=1.0, update_interval=1, b2=0.1)
     tx = getattr(dj, name)(base, **({"ratio": 1.0} if name == "sgd_ia" else {}))
-    targets = jnp.array([[1.0, 2.0, 3.0], [4.0, -5.0, 6.0]])
+    targets = np.float32([[1, 2, 3], [4, -5, 6]])
 
     def loss(x, target):
         return jnp.sum((x - target) ** 4 * jnp.arange(1.0, 4.0))

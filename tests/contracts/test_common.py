@@ -233,9 +233,7 @@ def test_extra_arguments_are_accepted_and_passed_on(algorithm):
     tx = optax.chain(algorithm.make(0.1), last)
 
     def step(target):
-        params = {"a": jnp.zeros(2), "b": jnp.zeros(3)}
-        grads = {"a": target[:2], "b": target[2:]}
-        return tx.update(grads, tx.init(params), params, value=2.5)[0]
+        return tx.update(target, tx.init(target), target, value=2.5)[0]
 
     jax.eval_shape(nested_vmap(step, algorithm.shape), targets_of(algorithm))
     assert passed_on == [2.5]

@@ -6,6 +6,7 @@ What comes from other packages must be among the requirements.
 """
 
 import ast
+import functools
 import graphlib
 import sys
 import tomllib
@@ -44,6 +45,7 @@ def room_of(module):
     return [*module.split("."), "__init__"][1]
 
 
+@functools.cache
 def imported(module):
     """Returns the modules that a module imports, also inside functions."""
     found = set()
@@ -55,7 +57,7 @@ def imported(module):
             for alias in node.names:
                 inner = f"{node.module}.{alias.name}"
                 found.add(inner if inner in MODULES else node.module)
-    return found
+    return frozenset(found)
 
 
 def test_every_room_has_a_floor():

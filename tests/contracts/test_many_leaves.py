@@ -117,8 +117,8 @@ def test_leaves_alike_take_the_same_steps_as_one_by_one(name, devices, monkeypat
 def test_stacks_take_the_same_steps_as_whole_trees(options):
     """DiLoCo knows that its default outer optimizer treats all leaves alike."""
     workers = dj.Workers(4, devices=jax.devices()[:1])
-    # The second and third fragment have no row of the scalars.
-    params = [*model(40), *map(jnp.float32, range(16))]
+    # Three stacks. The second and third fragment have no row of the scalars.
+    params = [*model(2 * packing.MANY), *map(jnp.float32, range(packing.MANY))]
     outer = optax.sgd(0.7, momentum=0.9, nesterov=True)
     on_stacks = dj.diloco(0.1, period=6, **options)
     on_trees = dj.diloco(0.1, period=6, outer=outer, **options)

@@ -65,11 +65,12 @@ def halved(algorithm):
 def start(tx, workers, seed):
     """Returns parameters, their optimizer state, and what else programs keep."""
     params = {"w": jnp.zeros((2, 3)), "b": jnp.zeros(3)}
-    teacher = jax.tree.map(lambda x: x + seed / 7, params)
+    teacher = jax.tree.map(lambda x: np.full(x.shape, seed / 7, "float32"), params)
     others = {"ema": params, "teacher": teacher, "step": 0, "tokens": 0}
     others = workers.replicate(others)
-    keys = jax.random.split(jax.random.key(seed), (2, *workers.shape))
-    others |= workers.shard({"typed": keys[0], "raw": jax.random.key_data(keys[1])})
+    rng = np.random.default_rng(seed)
+    typed, raw = rng.integers(2**32, size=(2, *workers.shape, 2), dtype=np.uint32)
+    others |= workers.shard({"typed": jax.random.wrap_key_data(typed), "raw": raw})
     return *workers.replicate((params, tx.init(params))), others
 
 
@@ -267,7 +268,7 @@ def test_every_transformation_of_optax_resumes(tmp_path, name):
     for _ in range(3):
         saved, state = old_step(*saved, targets), step(*state, targets[:2])
     for x, y in zip(*map(jax.tree.leaves, (state[0], saved[0])), strict=True):
-        np.testing.assert_allclose(x, y[:2], rtol=1e-4, atol=1e-6)
+        np.testing.assert_allclose(x, np.asarray(y)[:2], rtol=1e-4, atol=1e-6)
 
 
 class Layer(NamedTuple):
@@ -289,11 +290,11 @@ def recurrent(initial_state):
 def test_a_count_starts_anew_with_its_moments(tmp_path, kind, caplog):
     """Moments have the classes of the parameters, which are no states of their own."""
     tx, before, after = optax.adam(0.1), on_one_device(4), on_one_device(2)
-    params = before.shard(kind(jnp.arange(12.0).reshape(4, 3)))
+    params = before.shard(kind(np.arange(12, dtype="float32").reshape(4, 3)))
     _, opt_state = before.spmd(tx.update)(params, before.spmd(tx.init)(params))
     like = after.replicate((kind(jnp.ones(3)), tx.init(kind(jnp.ones(3)))))
     state = resumed(tmp_path, before, (params, opt_state), after, like, init=tx.init)
-    assert not any(x.any() for x in jax.tree.leaves(state[1]))
+    assert not any(np.asarray(x).any() for x in jax.tree.leaves(state[1]))
     assert "start anew: ScaleByAdamState" in caplog.text
 
 

@@ -75,7 +75,7 @@ SMALL_STEPS = {
 
 def fraction_covered(tx, dtype):
     """Fraction of the distance from 0.5 to the mean optimum that the model covers."""
-    targets = jnp.linspace(0.9, 1.1, 8)[:, None] * jnp.ones(5)
+    targets = np.float32(np.linspace(0.9, 1.1, 8)[:, None] * np.ones(5))
     step = jax.vmap(functools.partial(one_step, tx), axis_name="workers")
     params = jnp.full((8, 5), 0.5, dtype)
     carry = params, jax.vmap(tx.init)(params)
@@ -86,7 +86,7 @@ def fraction_covered(tx, dtype):
     )
     params, state = steps(carry)
     model = jax.vmap(dj.eval_params, axis_name="workers")(state, params)
-    return float((model.astype(jnp.float32).mean() - 0.5) / 0.5)
+    return float((np.asarray(model, np.float32).mean() - 0.5) / 0.5)
 
 
 def one_step(tx, params, state, target):
@@ -111,14 +111,14 @@ def test_small_steps_accumulate(name):
 def test_unsent_entries_accumulate(detach):
     """The compressor sends one large entry; the small ones stay in the residual."""
     tx = dj.error_feedback(dj.compression.top_k(k=1), detach=detach)
-    update = jnp.tile(jnp.array([1000.0, 1.0, 1.0], jnp.bfloat16), (8, 1))
+    update = jnp.array([[1000.0, 1.0, 1.0]] * 8, jnp.bfloat16)
 
     def body(state, _):
         _, state = jax.vmap(tx.update, axis_name="workers")(update, state, update)
         return state, None
 
     state, _ = jax.lax.scan(body, jax.vmap(tx.init)(update), length=900)
-    np.testing.assert_array_equal(state.residual[:, 1:], 900)
+    np.testing.assert_array_equal(np.asarray(state.residual)[:, 1:], 900)
 
 
 def test_a_worker_without_staleness_follows_the_master():

@@ -369,9 +369,9 @@ def test_lstm_equals_numpy():
 def test_language_models_are_causal(model):
     x = tokens(1, 6)[0]
     apply = jax.jit(functools.partial(model.apply, filled(init_shapes(model, x))))
-    logits = apply(x)
+    logits = np.asarray(apply(x))
     for t in range(6):
-        changed = apply(np.where(np.arange(6) == t, (x + 1) % 7, x))
+        changed = np.asarray(apply(np.where(np.arange(6) == t, (x + 1) % 7, x)))
         np.testing.assert_array_equal(changed[:t], logits[:t])
         assert (np.abs(changed - logits)[t:].max(1) > 1e-4).all()
 
@@ -383,7 +383,7 @@ def test_lstm_output_is_tied_to_the_embedding():
     logits = np.asarray(apply(params, x))  # JAX reads NumPy arrays until then
     # Token 6 is not in x, so its embedding affects only its own logit.
     params["params"]["Embed_0"]["embedding"][6] *= 3
-    changed = apply(params, x)
+    changed = np.asarray(apply(params, x))
     np.testing.assert_array_equal(changed[:, :6], logits[:, :6])
     np.testing.assert_allclose(changed[:, 6], 3 * logits[:, 6], rtol=1e-5)
 
@@ -456,7 +456,7 @@ def test_the_binary_model_equals_one_of_two_classes():
     y = np.array([0, 1, 1, 0, 1])
 
     def gradient(model):
-        params = model.init(jax.random.key(0), x)
+        params = jax.jit(model.init)(jax.random.key(0), x)
 
         def loss(params):
             logits = model.apply(params, x)

@@ -80,9 +80,15 @@ def test_clients_of_one_label_restart_their_momentum_and_count_by_size():
 
 def test_clients_of_one_label_start_from_pytorchs_biases():
     model = published.one_label(LABELS, 1).model
-    params = jax.jit(model.init)(jax.random.key(0), jnp.ones((1, 28, 28, 1)))["params"]
+
+    @jax.jit
+    def initial_biases():
+        params = model.init(jax.random.key(0), jnp.ones((1, 28, 28, 1)))["params"]
+        return {name: layer["bias"] for name, layer in params.items()}
+
+    biases = initial_biases()
     fan_ins = {"Conv_0": 25, "Conv_1": 150, "Dense_0": 256, "Dense_1": 120}
-    scaled = [np.array(params[name]["bias"]) * n**0.5 for name, n in fan_ins.items()]
+    scaled = [np.array(biases[name]) * n**0.5 for name, n in fan_ins.items()]
     assert all(0.5 < np.abs(bias).max() <= 1 for bias in scaled)
     assert abs(np.concatenate(scaled).mean()) < 0.15
 

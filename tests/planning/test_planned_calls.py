@@ -15,6 +15,7 @@ import pytest
 import decentral_jax as dj
 from benchmarks.network.algorithms import algorithms as measured_algorithms
 from decentral_jax import planning
+from tests.support.layouts import batched
 
 # The schedules of optax mix integers and floats.
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -90,8 +91,9 @@ def final_error(call, optimizer, n, different_data):
             updates, state = tx.update(grads, state, params)
             return optax.apply_updates(params, updates), state
 
-        start = jnp.zeros(SHAPE)
-        params, state = jax.lax.fori_loop(0, STEPS, step, (start, tx.init(start)))
+        params = jnp.zeros(SHAPE)
+        start = batched((params, tx.init(params)), target)
+        params, state = jax.lax.fori_loop(0, STEPS, step, start)
         return dj.eval_params(state, params)
 
     problems = (np.broadcast_to(x, (n, *SHAPE)) for x in (curvatures, targets))

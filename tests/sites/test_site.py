@@ -26,6 +26,7 @@ from decentral_jax.sites._requests import Exists, Get
 
 Site = functools.partial(dj.sites.Site, poll=0.005, overlap=False)
 RANDOM = np.random.default_rng(0)
+# Sites compile for each size of a piece, so the tests share few: 1, 5, 176, and 512.
 START = {
     "kernel": RANDOM.normal(size=(40, 30)).astype("float32"),
     "bias": RANDOM.normal(size=5).astype("float32"),
@@ -59,7 +60,7 @@ def trained_by_sites(folder, **options):
 
     def train(worker):
         settings = {"period": PERIOD, "num_steps": STEPS, "quorum": N} | options
-        with Site(START, folder, **settings) as site:
+        with Site(START, folder, poll=0.02, **settings) as site:
             params = site.params
             while site.step < STEPS:
                 change = update(params, worker, site.step)
@@ -250,26 +251,26 @@ def test_a_late_site_drops_its_steps_only_if_it_has_diverged(change, tmp_path, c
 
 def test_weights_set_the_shares_and_a_diverged_site_is_told(tmp_path, caplog):
     def train(i):
-        with Site(jnp.zeros(2), tmp_path, period=1, quorum=3, outer="average") as site:
+        with Site(jnp.zeros(5), tmp_path, period=1, quorum=3, outer="average") as site:
             change, weight = [(1.0, 1), (5.0, jnp.array(3)), (np.nan, 9)][i]
             return site.sync(site.params + change, weight=weight)
 
-    np.testing.assert_array_equal(in_threads(train, 3), np.full((3, 2), 4.0))
+    np.testing.assert_array_equal(in_threads(train, 3), np.full((3, 5), 4.0))
     assert caplog.text.count("leaves out this site's change, which is not finite") == 1
 
 
 def test_a_run_continues_whatever_the_new_sites_weights(tmp_path):
-    with Site(jnp.ones(3), tmp_path, period=2) as first:
+    with Site(jnp.ones(5), tmp_path, period=2) as first:
         params = first.params
         for _ in range(5):
             params = first.sync(params + 1)
-    with Site(jnp.zeros(3), tmp_path, period=2) as second:
+    with Site(jnp.zeros(5), tmp_path, period=2) as second:
         assert (second.step, second.round) == (4, 2)
         assert second.seed != first.seed
-        np.testing.assert_array_equal(second.params, [5, 5, 5])
+        np.testing.assert_array_equal(second.params, [5] * 5)
         # The last, partial period counts.
         final = second.finish(second.sync(second.params + 1))
-        np.testing.assert_array_equal(final, [6, 6, 6])
+        np.testing.assert_array_equal(final, [6] * 5)
         assert second.step == 5
     with pytest.raises(RuntimeError, match="has left the run"):
         second.sync(final)
@@ -293,24 +294,24 @@ def test_results_keep_sharding_and_dtype(kind, overlap, tmp_path):
     mesh = jax.make_mesh((4,), ("x",), axis_types=(kind,))
     sharding = NamedSharding(mesh, P("x"))
     with jax.set_mesh(mesh):
-        params = jax.device_put(np.ones((8, 3), jnp.bfloat16), sharding)
+        params = jax.device_put(np.ones((8, 22), jnp.bfloat16), sharding)
         with Site(params, tmp_path, period=1, overlap=overlap) as site:
             step = jax.jit(lambda x: x * 2, donate_argnums=0)
             found = site.sync(step(site.sync(step(site.params))))
     assert found.sharding.is_equivalent_to(sharding, 2)
     assert found.dtype == jnp.bfloat16
     np.testing.assert_array_equal(
-        np.asarray(found, "float32"), np.full((8, 3), 3 if overlap else 4)
+        np.asarray(found, "float32"), np.full((8, 22), 3 if overlap else 4)
     )
 
 
 def test_adapters_of_an_nnx_model_and_the_command(tmp_path, capsys):
-    model = nnx.LoRALinear(3, 2, lora_rank=1, rngs=nnx.Rngs(0))
+    model = nnx.LoRALinear(5, 1, lora_rank=1, rngs=nnx.Rngs(0))
     run, file = tmp_path / "run", tmp_path / "model.safetensors"
     with Site(nnx.state(model, nnx.LoRAParam), run, period=1, name="lab") as site:
         moved = jax.tree.map(lambda x: x + 1, site.params)
         nnx.update(model, site.sync(moved, metrics={"loss": jnp.array(2.5)}))
-    np.testing.assert_allclose(model.lora.lora_b[...], [[1, 1]])
+    np.testing.assert_allclose(model.lora.lora_b[...], [[1]])
     assert command.main([str(run)]) == 0
     printed = capsys.readouterr().out
     assert (
@@ -350,18 +351,18 @@ def test_the_command_follows_a_run_that_has_not_begun(tmp_path, capsys, monkeypa
 @pytest.mark.parametrize(
     ("params", "options", "message"),
     [
-        ({"w": np.zeros(3, "f")}, {}, r"leaves w shape = \[2\], and this site \[3\]"),
-        ({"v": np.zeros(2, "f")}, {}, "the run has leaves w = .*, and this site None"),
+        ({"w": np.zeros(3, "f")}, {}, r"leaves w shape = \[5\], and this site \[3\]"),
+        ({"v": np.zeros(5, "f")}, {}, "the run has leaves w = .*, and this site None"),
         (None, {"period": 3}, "the run has period = 2, and this site 3"),
         (None, {"outer": "average"}, "the run has outer = 'adaptive'"),
-        ({"w": np.zeros(2, "i")}, {}, "got int32 at 'w': pass only the trained"),
+        ({"w": np.zeros(5, "i")}, {}, "got int32 at 'w': pass only the trained"),
         ({}, {}, "at least one array"),
         (None, {"name": "a/b"}, "name must have 1 to 40 letters"),
         (None, {"quorum": 0}, "quorum must be at least 1"),
     ],
 )
 def test_bad_arguments(params, options, message, tmp_path):
-    usual = {"w": np.zeros(2, "f")}
+    usual = {"w": np.zeros(5, "f")}
     Site(usual, tmp_path, period=2).close()
     with pytest.raises((TypeError, ValueError), match=message):
         Site(usual if params is None else params, tmp_path, **{"period": 2} | options)
@@ -381,7 +382,7 @@ def test_a_url_keeps_the_environments_permission_for_http(monkeypatch):
 
 
 def test_bad_calls_lose_no_steps(tmp_path):
-    with Site(jnp.zeros(2), tmp_path, period=2) as site:
+    with Site(jnp.zeros(5), tmp_path, period=2) as site:
         params = site.sync(site.params + 1)
         with pytest.raises(TypeError, match=r"outside of jax\.jit"):
             jax.jit(site.sync)(params)
@@ -392,7 +393,7 @@ def test_bad_calls_lose_no_steps(tmp_path):
         with pytest.raises(ValueError, match="weight must be finite and at least 0"):
             site.sync(params, weight=-1)
         assert site.step == 1
-        np.testing.assert_array_equal(site.sync(params + 1), [2, 2])
+        np.testing.assert_array_equal(site.sync(params + 1), [2] * 5)
 
 
 def test_a_bad_weight_on_a_device_raises_once_and_loses_nothing(tmp_path):
@@ -535,9 +536,9 @@ def test_a_store_that_fails_costs_only_time(tmp_path, monkeypatch, caplog):
             raise OSError("No space left on device")
         return found
 
-    with Site(jnp.zeros(2), tmp_path, period=1) as site:
+    with Site(jnp.zeros(5), tmp_path, period=1) as site:
         monkeypatch.setattr(_store, "_answer", failing)
-        np.testing.assert_array_equal(site.sync(site.params + 1), [1, 1])
+        np.testing.assert_array_equal(site.sync(site.params + 1), [1] * 5)
     assert "is asked again: No space left on device" in caplog.text
 
 

@@ -224,10 +224,11 @@ class World:
         raise AssertionError("the sites hang")
 
     def _answer(self, request, site):
-        if isinstance(request, Get | Create):
-            self.requests.append(request)
         match request:
+            case Sleep():
+                return self.now
             case Get(key, max_bytes):
+                self.requests.append(request)
                 content = self.files.get(key)
                 if key.startswith(("parts/", "merged/")):
                     self.downloads[site] += len(content or b"")
@@ -235,6 +236,7 @@ class World:
             case Exists(key):
                 return key in self.files
             case Create(key, content):
+                self.requests.append(request)
                 self.proposals += key.startswith("rounds/")
                 is_lost = self.random.random() < self.faults.lost_write
                 if key not in self.files and not is_lost:
@@ -253,6 +255,4 @@ class World:
                 self.files.pop(key, None)
             case Compute(function):
                 return function()
-            case Sleep():
-                return self.now
         return None
