@@ -51,24 +51,10 @@ SIMPLE_PRNG = define_prng_impl(
 )
 
 
-class MeanNorm(nnx.Module):
-    """Has state and modes like `nnx.BatchNorm`, whose gradient compiles far longer."""
-
-    def __init__(self):
-        self.mean = nnx.BatchStat(jnp.zeros(2))
-        self.bias = nnx.Param(jnp.zeros(2))
-        self.use_running_average = False
-
-    def __call__(self, x):
-        if not self.use_running_average:
-            self.mean[...] = jax.lax.stop_gradient(self.mean[...] + x.mean(0)) / 2
-        return x - self.mean[...] + self.bias[...]
-
-
 class Model(nnx.Module):
     def __init__(self, rngs):
         self.linear = linear_layer(2, 2)
-        self.norm = MeanNorm()
+        self.norm = nnx.BatchNorm(2, momentum=0.5, rngs=rngs)
         self.dropout = nnx.Dropout(0.25, rngs=rngs)
         self.seen = nnx.data(jnp.zeros((), jnp.int32))
         self.unused = nnx.BatchStat(jnp.ones(2))
