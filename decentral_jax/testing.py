@@ -69,9 +69,9 @@ def check_method(
         `rule`. To keep rounding errors small, let `rule` compute in float64.
       steps: Number of steps to compare, at least 2. The default is 26, or `2 * k + 2`
         if the pattern of messages of `tx` takes `k > 26` steps to repeat. If no pattern
-        repeats, the check compares the first 1,000 steps by the kinds and amounts of
-        their traffic, ignoring who sends to whom. `k` is then the latest of these
-        steps, counted from 1, that differs from all earlier ones. For example, if
+        repeats, the same formula applies, but `k` counts the steps up to the last one
+        whose traffic is unlike that of every earlier step. The search for that step
+        covers the first 1,000 steps, and ignores who sends to whom. For example, if
         compression begins after 100 steps of warm-up, `k` is 101, and the default is
         204.
 

@@ -74,7 +74,7 @@ class CommunicationCosts(Sequence[CommunicationCost]):
 
     @property
     def bytes_by_axis(self) -> dict[str, float]:
-        """Maps each axis of the workers to a worker's mean bytes per step along it.
+        """Splits `bytes_per_step` by the `axis_name` over which the bytes are sent.
 
         For example, suppose that `Workers({"hub": 2, "worker": 8})` forms two groups of
         eight workers. The entry "hub" then counts the bytes that a worker sends to the

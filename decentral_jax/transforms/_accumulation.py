@@ -111,9 +111,9 @@ def accumulate(
 
     - With `weight=num_tokens`, the optimizer gets the gradient of the mean loss over
       all tokens in this worker's :math:`K` batches.
-    - With `worker_weight=num_tokens`, the optimizer gets that same gradient, and also a
-      weight for this worker relative to the other workers. This weight is the sum of
-      the :math:`K` token counts, passed as `worker_weight`. If the optimizer contains
+    - With `worker_weight=num_tokens`, the optimizer gets that same gradient, and also
+      the sum of the :math:`K` token counts as its own `worker_weight`. This sum is the
+      worker's weight relative to the other workers. If the optimizer contains
       `dj.average_gradients`, that transformation then computes the gradient of the mean
       loss over the tokens of all workers. An algorithm that cannot weight workers, such
       as `dj.d_psgd`, raises a ValueError if it gets `worker_weight`.

@@ -65,9 +65,10 @@ class AsynchronousState(NamedTuple):
     # row `j % D`. If no earlier models are needed, this field is `()`.
     recent: optax.Params
     # shape=(), dtype=int32: version of the master's model that this worker needs for
-    # its next gradient, where version j is the model after j ticks. The worker keeps
-    # its parameters until that version exists. The value -1 means that the worker is
-    # not waiting for a model.
+    # its next gradient, where version j is the model after j ticks. An artificial delay
+    # can prescribe a version that the master has not reached yet. Until the master
+    # reaches it, the worker's parameters stay unchanged. The value -1 means that the
+    # worker is not waiting for a model.
     waits_for: jax.Array
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:

@@ -236,9 +236,9 @@ def average_parameters(
         error if `fragments` is above 1.
       topology: Connected graph from `dj.topology`, or a schedule of graphs that are
         used in turn, one per period. Each row and each column of a mixing matrix must
-        sum to 1. Negative weights are allowed only if gossip with them cannot move the
-        workers' models further apart. To check this, read the property
-        `topology.is_stable`. With None, an all-reduce averages over all workers.
+        sum to 1. Negative weights are allowed only if `topology.is_stable` is True,
+        which means that no round of gossip can raise the variance across workers. With
+        None, an all-reduce averages over all workers.
       fragments: :math:`P`, the number of parts of the model that are exchanged in turn.
         Each array is split into rows along its first axis, and the rows are dealt out
         to the parts in turn. With three parts, part 1 gets the first, fourth, and
@@ -272,10 +272,11 @@ def average_parameters(
       axis_name: Name of the worker axis.
 
     References:
-      See `dj.local_sgd`, `dj.slowmo`, and `dj.diloco`; Douillard et al.,
-      "Streaming DiLoCo with overlapping communication", 2025, Algorithm 2; Kolehmainen
-      et al., "NoLoCo: No-all-reduce Low Communication Training Method for Large
-      Models", 2025, Equation 2, for a topology with an outer optimizer.
+      See `dj.local_sgd`, `dj.slowmo`, and `dj.diloco`. For `fragments`, `delay`, and
+      `blend`, see Douillard et al., "Streaming DiLoCo with overlapping communication",
+      2025, Algorithm 2. For a topology with an outer optimizer, see Kolehmainen et al.,
+      "NoLoCo: No-all-reduce Low Communication Training Method for Large Models", 2025,
+      Equation 2.
 
     Example:
       >>> import decentral_jax as dj, optax

@@ -93,9 +93,9 @@ def compressed_gossip(
       during the backward pass.
 
     `topology` must be static (one fixed graph) and connected. Each row and each column
-    of its mixing matrix must sum to 1. Negative weights are allowed only if gossip with
-    them cannot move the workers' models further apart. To check this, read the property
-    `topology.is_stable`.
+    of its mixing matrix must sum to 1. Negative weights are allowed only if
+    `topology.is_stable` is True, which means that no round of gossip can raise the
+    variance across workers.
 
     The `compressor` :math:`C` can be any compressor of `dj.compression` except
     `arc_top_k`, `low_rank`, and `bidirectional`.

@@ -20,10 +20,10 @@ class ExactPhasesState(NamedTuple):
     """State of `exact_phases`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of `update` calls
-    # This worker's running sum of gradients, which gossip then turns into the mean over
-    # all workers. The sum collects R gradients, each divided by R, where R is the
-    # argument `rounds` of `exact_phases`. The optimizer takes its next step with the
-    # finished mean. Shaped like the parameters, in at least float32.
+    # The mean gradient for the optimizer's next step, as far as it has been computed.
+    # First, the worker adds up R of its own gradients, each divided by R, where R is
+    # the argument `rounds` of `exact_phases`. Gossip then averages these sums over all
+    # workers. Shaped like the parameters, in at least float32.
     average: optax.Updates
     # State of the wrapped optimizer.
     inner: optax.OptState

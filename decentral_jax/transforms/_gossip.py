@@ -72,12 +72,11 @@ def gossip(
 
     Place this transformation last in a chain. `topology` must be connected. Each row
     and each column of :math:`W` must sum to 1. Negative weights are allowed only if
-    gossip with them cannot move the workers' models further apart. To check this, read
-    the property `topology.is_stable`. If `topology` is a schedule of several graphs,
-    each step uses the next graph. `wire_dtype` is the dtype to which messages are
-    rounded. A worker that passes `active=False` to `update` applies its own update, but
-    does not average with its neighbors. See `dj.mix` for details of `wire_dtype` and
-    `active`.
+    `topology.is_stable` is True, which means that no round of gossip can raise the
+    variance across workers. If `topology` is a schedule of several graphs, each step
+    uses the next graph. `wire_dtype` is the dtype to which messages are rounded. A
+    worker that passes `active=False` to `update` applies its own update, but does not
+    average with its neighbors. See `dj.mix` for details of `wire_dtype` and `active`.
 
     In each step, a worker sends its parameters to at most `topology.max_degree`
     neighbors. If there are :math:`n > 2` workers and every entry of :math:`W` is
@@ -199,13 +198,13 @@ def exact_diffusion(
 
     Place `dj.exact_diffusion` last in a chain. A topology must be static (one fixed
     graph), connected, and symmetric. Each row and each column of :math:`W` must sum to
-    1. Negative weights are allowed only if gossip with them cannot move the workers'
-    models further apart. To check this, read the property `topology.is_stable`. In
-    addition, all eigenvalues of :math:`W` must be above -1/3. In each exchange, a
-    worker sends one copy of the parameters to each of at most `topology.max_degree`
-    neighbors, unless the workers use an all-reduce (see below). The stored correction
-    has the size of the parameters, and is in at least float32. `wire_dtype` is the
-    dtype to which messages are rounded; see `dj.mix`.
+    1. Negative weights are allowed only if `topology.is_stable` is True, which means
+    that no round of gossip can raise the variance across workers. In addition, all
+    eigenvalues of :math:`W` must be above -1/3. In each exchange, a worker sends one
+    copy of the parameters to each of at most `topology.max_degree` neighbors, unless
+    the workers use an all-reduce (see below). The stored correction has the size of the
+    parameters, and is in at least float32. `wire_dtype` is the dtype to which messages
+    are rounded; see `dj.mix`.
 
     To average over all workers with an all-reduce, pass None as `topology`, or a
     complete graph with equal weights. Besides its correction, each worker then stores

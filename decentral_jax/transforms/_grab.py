@@ -60,9 +60,9 @@ def grab(
     Place this transformation first in a chain, and get the examples of each step from
     `dj.next_examples`. `update` takes one gradient per example, stacked along a leading
     axis, and returns their mean on this worker. `num_examples` is the number of
-    examples per worker, at least 2. Each worker stores the running sum, the previous
-    epoch's mean gradient, and the sum of this epoch's gradients. Each of the three has
-    the size of the parameters.
+    examples per worker and epoch, at least 2. Each worker stores the running sum, the
+    previous epoch's mean gradient, and the sum of this epoch's gradients. Each of the
+    three has the size of the parameters.
 
     References:
       Lu, Guo & De Sa, "GraB: Finding Provably Better Data Permutations than Random
@@ -189,10 +189,11 @@ def d_grab(
     The :math:`n` workers balance the pairs without a central server. By default, the
     vector :math:`r` is cut into :math:`n` slices, and each worker holds one of them.
     Each worker cuts its own differences into :math:`n` slices, too, and sends each
-    slice to the worker that holds the matching slice of :math:`r`. On its slices, each
-    worker computes the inner products of this step's differences with :math:`r` and
-    with each other. An all-reduce adds up the results. These inner products suffice to
-    balance all pairs of the step without further messages.
+    slice to the worker that holds the matching slice of :math:`r`. Each worker thus
+    holds one slice of every worker's differences from this step. It computes the inner
+    products of these slices with each other and with its slice of :math:`r`. An
+    all-reduce adds up the results. These inner products suffice to balance all pairs of
+    the step without further messages.
 
     Suppose that the gradients are in float32, and that one gradient takes :math:`b`
     bytes. Suppose also that each worker has its own device, and :math:`P` pairs per
@@ -202,7 +203,7 @@ def d_grab(
     worker's slice of :math:`r` takes about :math:`b / n` bytes of memory.
 
     Args:
-      num_examples: Number of examples per worker.
+      num_examples: Number of examples that each worker visits in one epoch.
       num_workers: Number of workers :math:`n`.
       odd_batches: Whether a worker's batch may have an odd number of examples. With
         True, a gradient without a partner is paired in the next step of the same epoch.

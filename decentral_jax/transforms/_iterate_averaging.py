@@ -19,9 +19,9 @@ class IterateAveragingState(NamedTuple):
     # Moving average of the model in the field `iterate`. Shaped like the parameters, in
     # at least float32.
     average: optax.Params
-    # The initial parameters plus all incoming updates so far. The current parameters
-    # are a blend of this model and the field `average`. Shaped like the parameters, in
-    # at least float32.
+    # The initial parameters plus all updates passed to this transformation so far. The
+    # current parameters are a blend of this model and the field `average`. Shaped like
+    # the parameters, in at least float32.
     iterate: optax.Params
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
@@ -53,7 +53,7 @@ def _beginning_at(
 def iterate_averaging(
     delta: float | jax.Array, *, detach: float | jax.Array = 0.0
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Adds updates to a copy of the model, and keeps a moving average of that copy.
+    r"""Smooths the path of the parameters with a moving average.
 
     This transformation stores two models in addition to the parameters. It adds each
     incoming update :math:`u` to the first model :math:`z`, which is called the iterate.

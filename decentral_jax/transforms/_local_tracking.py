@@ -52,11 +52,10 @@ def local_tracking(
        x_{t+1} = W y, \qquad c \leftarrow c + \tfrac1K (W - I)\, \Delta.
 
     :math:`W` is the mixing matrix of `topology`. Each row and each column of :math:`W`
-    must sum to 1. Negative weights are allowed only if gossip with them cannot move the
-    workers' models further apart. To check this, read the property
-    `topology.is_stable`. If `topology` is a schedule of several graphs, each exchange
-    uses the next graph. `wire_dtype` is the dtype to which messages are rounded; see
-    `dj.mix`.
+    must sum to 1. Negative weights are allowed only if `topology.is_stable` is True,
+    which means that no round of gossip can raise the variance across workers. If
+    `topology` is a schedule of several graphs, each exchange uses the next graph.
+    `wire_dtype` is the dtype to which messages are rounded; see `dj.mix`.
 
     Place this transformation last in a chain. `topology.max_degree` is the largest
     number of other workers that any worker sends to, or receives from, in one exchange.

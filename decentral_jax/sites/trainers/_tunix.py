@@ -14,11 +14,11 @@ def tunix(store: Any, *, hooks: Any = None, **options: Any) -> Any:
     """Returns training hooks that make Tunix's `PeftTrainer` train as a site.
 
     If the model has LoRA adapters, the sites exchange only the adapters. Otherwise,
-    they exchange all parameters. After each step, the hooks load the common model of
-    all sites, for evaluations and checkpoints. Before the next step, they put the
-    site's own parameters back, so that training continues from them. Tunix calls no
-    hook at the end of the job's first step, though. A checkpoint saved at that point
-    holds the site's own parameters. ::
+    they exchange all parameters. After each step, the hooks set the site's own
+    parameters aside until the next step, which continues from them. In between, the
+    trainer holds the site's latest copy of the common model, for evaluations and
+    checkpoints. Tunix calls no hook at the end of the job's first step, though. A
+    checkpoint saved at that point holds the site's own parameters. ::
 
         trainer.with_training_hooks(dj.sites.trainers.tunix("s3://b/run", period=100))
 
