@@ -106,7 +106,7 @@ def def_sgd(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""DEF: workers send compressed updates, and apply a fraction of the rest locally.
+    r"""DEF: workers compress their updates, and apply some of the unsent part locally.
 
     Each worker sends compressed updates, and applies a fraction of what compression
     leaves out to its own model. As in `dj.ef_sgd`, the workers apply their mean
@@ -374,7 +374,7 @@ def cser(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    """CSER: workers average their compressed updates, and apply the rest locally.
+    """CSER: workers compress each update, and apply its unsent part locally.
 
     The workers average their compressed updates, and each worker applies what
     compression leaves out of its update to its own model only. These unsent parts
@@ -418,7 +418,7 @@ def ef21(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""EF21: workers send compressed corrections to estimates of their gradients.
+    r"""EF21: workers share estimates of their gradients by compressed messages.
 
     Each worker keeps an estimate of its gradient, and sends the compressed difference
     between the gradient and this estimate. All workers step along the mean of the
@@ -609,15 +609,17 @@ def powersgd(
 
     For each weight matrix, the workers approximate their mean gradient by a product
     :math:`P Q^T`, where the matrices :math:`P` and :math:`Q` have only `rank` columns.
-    What the approximation leaves out of a worker's own gradient is that worker's
-    residual. The worker adds it to its next gradient. Vectors are sent uncompressed,
-    and so are matrices for which the approximation would save no bytes. The optimizer
-    receives the approximate mean gradient :math:`g`, so any momentum is applied after
-    the averaging. See `dj.error_feedback` and `dj.compression.low_rank`.
+    Each worker contributes only the projection of its own gradient onto the columns of
+    :math:`P`. The worker keeps the rest of that gradient as its residual, and adds it
+    to its next gradient. Vectors are sent uncompressed, and so are matrices for which
+    the approximation would save no bytes. The optimizer receives the approximate mean
+    gradient, so any momentum is applied after the averaging. See `dj.error_feedback`
+    and `dj.compression.low_rank`.
 
-    By default, the PowerSGD authors' own code steps along the sum of :math:`g` and the
-    momentum. In contrast, `dj.powersgd` with `optax.sgd(0.1, momentum=0.9)` steps along
-    the momentum alone.
+    By default, the PowerSGD authors' own code uses Nesterov momentum: it adds the
+    gradient to the momentum, and steps along the gradient plus this new momentum. In
+    contrast, `dj.powersgd` with `optax.sgd(0.1, momentum=0.9)` steps along the new
+    momentum alone.
 
     Args:
       optimizer: The optax optimizer that each worker runs. For plain SGD, you can pass

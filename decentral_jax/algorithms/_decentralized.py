@@ -302,13 +302,13 @@ def defacto(
     per row. With the learning rate :math:`\gamma`, the step is
     :math:`X \leftarrow X - \gamma F_m \cdots F_1 G`.
 
-    Despite its name, the argument `rounds` sets a number :math:`R` of batches, not
-    :math:`m`. A worker's row of :math:`G` is the mean of its gradients on :math:`R`
-    consecutive batches. One step takes :math:`R + m` calls of `update`. Each of these
-    calls is an *iteration*. Together, they form a *phase*. In the first :math:`R`
-    iterations, each worker accumulates its gradients, without communicating. In the
-    remaining :math:`m` iterations, the workers perform the gossip rounds, and ignore
-    the gradients that you pass. See `dj.exact_phases`.
+    A worker's row of :math:`G` is the mean of its gradients on :math:`R` consecutive
+    batches. Despite its name, the argument `rounds` sets :math:`R`, not :math:`m`. One
+    step takes :math:`R + m` calls of `update`. Each of these calls is an *iteration*.
+    Together, they form a *phase*. In the first :math:`R` iterations, each worker
+    accumulates its gradients, without communicating. In the remaining :math:`m`
+    iterations, the workers perform the gossip rounds, and ignore the gradients that you
+    pass. See `dj.exact_phases`.
 
     The paper cited below proves a lower bound on the iterations that any gossip
     algorithm needs, in the worst case, to bring the gradient of a smooth loss close to

@@ -68,13 +68,14 @@ def send_less(
        parameter instead of 32, which is 15.06 times fewer. To reach the requested
        `ratio`, the period is set to :math:`H = \lceil \text{ratio} / 15.06 \rceil`
        steps. For parameters in half precision, the divisor is 7.53 instead of 15.06.
-    3. The workers apply the mean change with momentum, in the *outer step*. This outer
-       momentum has a decay rate of :math:`\max(0.9, 1 - H / 120)` per exchange. As the
-       momentum builds up, it enlarges the mean change by a factor of up to about
-       :math:`1 / \rho`. In each array, it enlarges only the part of the change that is
-       orthogonal to the common model, and leaves the parallel part as it is. The change
-       due to weight decay is almost parallel to the model, so it is hardly enlarged.
-       See `dj.adaptive_momentum`.
+    3. In the *outer step*, the workers apply the mean change plus a momentum. In each
+       array, this outer momentum enlarges only the part of the mean change that is
+       orthogonal to the common model. The momentum is a moving average of
+       :math:`(1 / \rho - 1)` times that part. As it builds up, it thus enlarges that
+       part by a factor of up to about :math:`1 / \rho`. The momentum's decay rate is
+       :math:`\max(0.9, 1 - H / 120)` per exchange. The change due to weight decay is
+       almost parallel to the model, so it is hardly enlarged. See
+       `dj.adaptive_momentum`.
 
     Your learning rate was tuned for the combined batch of all workers. On the smaller
     batch of one worker, SGD could become unstable at that rate. Multiplying the
@@ -140,11 +141,10 @@ def send_less(
         `ratio=2` gives a period of 1, and compression alone cuts the bytes by a factor
         of about 15. The saving can also be smaller than `ratio`, especially for a tiny
         model, because each message has an overhead, such as padding.
-      num_steps: Number of calls of `update` in the whole run. What the outer momentum
-        adds to each outer step fades linearly to zero at the end of the run. The fading
-        takes about 240 steps or 20 exchanges, whichever is longer. If you train for
-        more than `num_steps` steps, the momentum stays off. For a run of unknown
-        length, pass None, and the momentum stays on.
+      num_steps: Number of calls of `update` in the whole run. The effect of the outer
+        momentum fades linearly to zero over about the last 240 steps or 20 exchanges,
+        whichever is longer. If you train for more than `num_steps` steps, the momentum
+        stays off. For a run of unknown length, pass None, and the momentum stays on.
       different_data: Whether the workers hold different kinds of data, such as
         different classes, languages, or sources. Leave it False if each worker holds a
         random part of the same data set. With a `ratio` above 30, the option can also

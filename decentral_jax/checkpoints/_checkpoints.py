@@ -107,13 +107,14 @@ class Checkpoints:
     Once a new checkpoint is complete, a *cleanup* deletes outdated checkpoints.
     Checkpoints of later steps than the new one stay. For the others, these rules apply:
 
-    - Of the current run's complete checkpoints, the `keep` with the highest steps stay.
-      If a step was saved several times, only its last complete checkpoint counts. A
-      checkpoint that this object has found to be damaged does not count. The cleanup
-      deletes the run's other checkpoints.
-    - `restore` warns about unfinished checkpoints that it skips in its search, and
-      `save` about those of later steps than its own. Once this object has warned about
-      an unfinished checkpoint, the cleanup deletes it, even if another run saved it.
+    - The argument `keep` says how many of the current run's complete checkpoints stay,
+      counting backward from the new one. If a step was saved several times, only its
+      last complete checkpoint counts. A checkpoint that this object has found to be
+      damaged does not count. The cleanup deletes the run's other checkpoints.
+    - `restore` warns about the unfinished checkpoints that it skips. `save(step, ...)`
+      warns about unfinished checkpoints of steps above `step`. Once this object's saves
+      reach the step of such a checkpoint, the cleanup deletes it, even if another run
+      saved it.
     - A crash can leave a checkpoint half deleted. The leftover files are removed the
       next time that the cleanup deletes any checkpoint.
 
@@ -307,24 +308,24 @@ class Checkpoints:
             `save`, in the same order.
           init: The optimizer's `init` function, which `restore` needs if the workers
             have changed. `restore` calls it with one worker's restored parameters, to
-            create the new optimizer state. You can omit `init` if you use nnx
-            optimizers, or if `like` is a single train state with the field `tx`. If the
-            state holds several optimizers, `restore` calls `init` separately for each,
-            with the parameters that this optimizer trains. `init` can tell the
-            optimizers apart only by these parameters, for example by their names.
-          parts: A function that finds the parameters and the optimizer state in `like`.
-            Its argument is your one tree, or a tuple if `like` has several trees. It
-            returns the pair `(params, opt_state)` or `(model, optimizer)`. An example
-            is `lambda s: (s["weights"], s["opt"])`. With several optimizers, return a
-            list of such pairs. The function must only select, not compute, because its
-            input holds placeholders instead of arrays. With one optimizer, you can omit
-            `parts` in `restore(params, opt_state, ...)` or
-            `restore(model, optimizer, ...)`, or if you pass a single train state with
-            the fields `params` and `opt_state`. In the cases with `params`, you can
-            omit `parts` even if `params` is a dictionary of Flax variables, such as
-            `{"params": ..., "batch_stats": ...}`. You can also omit `parts` for a
-            dictionary or object whose field `model` is an nnx model, if another field
-            is its optimizer.
+            create the new optimizer state. If the state holds several different
+            optimizers, write one `init` that picks the right optimizer from the
+            parameters it receives, for example by their names. `restore` calls it
+            separately with each optimizer's parameters. You can omit `init` if you use
+            nnx optimizers, or if `like` is a single train state with the field `tx`.
+          parts: A function that takes the state `like`, and returns two of its
+            subtrees: `(params, opt_state)` or `(model, optimizer)`. If `like` has
+            several trees, the function receives them as one tuple. An example is
+            `lambda s: (s["weights"], s["opt"])`. With several optimizers, return a list
+            of such pairs. The function must only select, not compute, because its input
+            holds placeholders instead of arrays. With one optimizer, you can omit
+            `parts` in `restore(params, opt_state, ...)`, or if you pass a single train
+            state with the fields `params` and `opt_state`. In both cases, the optimizer
+            may train either all of `params`, or only the entry `"params"` of Flax
+            variables such as `{"params": ..., "batch_stats": ...}`. With one nnx
+            optimizer, you can omit `parts` in `restore(model, optimizer, ...)`. You can
+            also omit it for a dictionary or object whose field `model` is an nnx model,
+            if another field is its optimizer.
           integers: A function that converts the old workers' stacked integers into
             values for the new workers. `restore` calls it for an array that differed
             between the old workers, such as a count of tokens, unless the array is part
