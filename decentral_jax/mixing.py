@@ -42,15 +42,14 @@ def worker_index(axis_name: AxisName = "workers") -> jax.Array:
 
     Args:
       axis_name: Name of the JAX axis that runs over the workers, or a tuple of names
-        with the outermost axis first. With several axes, a safe choice is to pass
-        `workers.axis_name`, and to use a number of devices that divides the size of the
-        outermost axis.
+        with the outermost axis first.
 
     Raises:
-      ValueError: If, with another order of the axes or another number of devices, the
-        workers on one device do not have consecutive indices. For example,
+      ValueError: If `axis_name` names several axes, and the workers that share a device
+        would not get consecutive indices. For example,
         `dj.Workers({"hub": 3, "worker": 2})` on two devices puts the workers 0, 2, and
-        4 on one device.
+        4 on one device. To avoid this error, pass `workers.axis_name`, and use a number
+        of devices that divides the size of the outermost axis.
 
     Example:
       >>> import decentral_jax as dj, jax

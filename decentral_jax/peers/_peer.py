@@ -58,11 +58,11 @@ class Peer:
     If a peer's process ends, the other peers continue without it. If a peer starts or
     restarts while its neighbors are training, it copies one neighbor's model and step
     number, provided that such a neighbor answers within `meet` seconds. Once one has
-    answered, the peer does not wait for the others. If several have answered, one that
-    is just reconnecting after losing all its connections is the last choice. Apart from
-    that, the neighbor with the most steps is chosen. A peer that was paused or
-    disconnected can also catch up by copying, without any action by your program.
-    `Pending.mixed` describes when this happens.
+    answered, the peer does not wait for the others. If several have answered, the peer
+    prefers the neighbor with the most steps. However, a neighbor is the last choice if
+    it has lost all its connections, and has not yet resumed averaging. A peer that was
+    paused or disconnected can also catch up by copying, without any action by your
+    program. `Pending.mixed` describes when this happens.
 
     With a `compressor` :math:`C`, peers send fewer bytes, as in `dj.compressed_gossip`.
     Peer :math:`i` and its neighbors each store an approximation :math:`\hat x_i` of the
@@ -143,8 +143,8 @@ class Peer:
         nobody to join, so it passes its own address. Unless you pass `bind`, the peer
         listens on the first address in `join` that belongs to this machine and is free.
         If there is none, it listens on the local IP address from which this machine
-        reaches the first address. It uses the port number of the first address, or any
-        free port if that fails.
+        reaches the first entry of `join`, and on that entry's port. If that port is
+        unavailable, it takes any free port.
       outer: The outer optimizer, such as `optax.sgd(0.7, momentum=0.6, nesterov=True)`.
         With None, training continues directly from the averaged model. Momentum in the
         outer optimizer can amplify the errors of a `compressor`, so that training
@@ -172,12 +172,12 @@ class Peer:
       params: The model from which to start training. It is the argument `params`,
         unless the constructor has copied a neighbor's model. The constructor asks for
         such a copy if the neighbors are already training.
-      step: The current step number. Each call of `start` adds 1. When the peer starts
-        late or falls behind, and copies a neighbor's model, the number jumps to that
-        neighbor's step. If a restarted peer has found no model to copy, `step` is 0.
-        If you have a checkpoint of a later step than `step`, continue from it: set
-        `peer.step` to the saved step, and pass the saved model to your first call of
-        `start`.
+      step: The current step number, which counts the calls of `start`, from 0. With
+        `outer`, it thus counts exchanges, not local steps. When the peer starts late or
+        falls behind, and copies a neighbor's model, the number jumps to that neighbor's
+        step. If a restarted peer has found no model to copy, `step` is 0. If you have a
+        checkpoint of a later step than `step`, continue from it: set `peer.step` to the
+        saved step, and pass the saved model to your first call of `start`.
       metrics: A dictionary for numbers, such as the loss, that you want the monitoring
         command `python -m decentral_jax.peers` to show.
       trace: A log of which neighbors' models the peer used in each step. Each exchange
@@ -665,10 +665,10 @@ class Pending:
         neighbor that falls silent in the middle of a transfer gets 10 extra seconds. A
         number as `timeout` replaces these limits: the method then waits at most that
         many seconds in total. Once the method has given up on a silent neighbor, later
-        steps do not wait for that neighbor until it responds again. If the neighbor
-        fell silent in the middle of a transfer, later steps can still wait for it
-        during the 10 extra seconds, each for at most its own `timeout`. The average
-        leaves out models that are still missing when the wait ends.
+        steps do not wait for that neighbor until it responds again. But if the number
+        that you pass as `timeout` ends the wait in the middle of a transfer, later
+        steps can still wait for that neighbor. The average leaves out models that are
+        still missing when the wait ends.
 
         With or without `outer`, this method may instead return a copy of a neighbor's
         model, so that this peer catches up. The peer asks for such a copy when it

@@ -53,8 +53,10 @@ class Heard(_Fields):
         adds its own optimizer's update to the copy, and `joined` is False.
       processes: Maps the index of this peer, and of each neighbor in `steps`, to an ID
         of that peer's process. A peer draws a random ID whenever it starts or restarts.
-        Its ID also changes if copying a neighbor's model makes it repeat a step number.
-        The IDs thus tell apart models that one peer sent with the same step number.
+        After a disconnection, a peer may copy the model and step number of a neighbor
+        that has taken fewer steps. Whenever a copy makes a peer repeat a step number,
+        its ID changes too. The IDs thus tell apart models that one peer sent with the
+        same step number.
     """
 
     __slots__ = ()

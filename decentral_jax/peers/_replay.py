@@ -35,21 +35,23 @@ class ReplayState(NamedTuple):
     """State of `replay`."""
 
     count: jax.typing.ArrayLike  # Number of `update` calls so far, an int32 scalar.
-    # A ring buffer of this worker's most recent models, which other workers may still
-    # need. Each leaf has the shape [D, ...], where D is the number of stored models. If
-    # you passed a `compressor` to `replay`, the buffer holds the approximate models
-    # that the neighbors reconstruct from this worker's messages. If you passed `outer`,
-    # this field is a pair: the stored models, and the outer optimizer's state for each
-    # of them, in the format of `Peer.outer_state`.
+    # A ring buffer of this worker's most recent models, kept because peers may have
+    # averaged with out-of-date models in the run that is replayed. Each leaf has the
+    # shape [D, ...], where D is the number of stored models. If you passed a
+    # `compressor` to `replay`, the buffer holds the approximate models that the
+    # neighbors reconstruct from this worker's messages. If you passed `outer`, this
+    # field is `(models, (z, opt_state))`, where `models` is that buffer. For each
+    # stored model, `z` holds the model from which the local steps began, and
+    # `opt_state` holds the outer optimizer's state.
     recent: optax.Params
     # State of the `optimizer` that you passed to `replay`. If you also passed `outer`
     # or `compressor`, this field is a dictionary, with that state under the key
     # "local". With `outer`, the key "outer" holds a pair: the model from which the
     # local steps begin, and the outer optimizer's state. With `compressor`, the key
-    # "public" holds the neighbors' approximation of this worker's model, as of the
-    # peer's last finished step. With `compressor`, the key "is_whole" holds a boolean.
-    # It is True if the peer copied a neighbor's model in its last finished step, for
-    # example after a restart. The peer's next message is then uncompressed.
+    # "public" holds the neighbors' approximation of this worker's model, as of the last
+    # step of the trace that this worker has replayed. The accompanying key "is_whole"
+    # is True if this worker copied a neighbor's model in that step, for example after a
+    # restart. The worker's next message is then its whole model, uncompressed.
     inner: optax.OptState
 
 

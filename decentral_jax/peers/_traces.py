@@ -62,26 +62,27 @@ class Trace:
       ends: Whether the peer finishes its current step in the round, `[K, n]`. Copying a
         neighbor's model instead of taking a step (see `joins`) also counts as
         finishing.
-      numbers: A number that identifies each peer's current model, `[K, n]`. A peer may
-        repeat steps after it copies the model of a neighbor that is at a lower step.
-        `numbers` counts like `steps`, but keeps counting up when steps repeat. If
-        `numbers` is None, `steps` takes its place.
+      numbers: The peer's own version number for the model that it offers its neighbors
+        in its current step, `[K, n]`. It counts like `steps`, but never repeats a
+        number for a new model. A peer's steps can repeat after it copies the model of a
+        neighbor that is at a lower step. If `numbers` is None, `steps` takes its place.
       used: Entry `[k, i, j]` says which model of peer `j` was used by peer `i` in round
         `k`. The entry is that model's number, as in `numbers`, or -1 if no model of
         peer `j` was used. The shape is `[K, n, n]`.
       joins: Whether the peer copied a neighbor's model instead of taking a step, for
         example because it started late. The shape is `[K, n]`.
-      catches_up: Whether a running peer replaced its model with a neighbor's, because
-        it had fallen behind or been disconnected. With an outer optimizer, `joins` is
-        then True as well. Without one, `joins` is False, because the peer still
-        completes its step: it adds that step's update to the copied model. The shape is
-        `[K, n]`.
+      catches_up: Whether a running peer that had fallen behind or been disconnected
+        copied a neighbor's model, either as part of a step or instead of one. Without
+        an outer optimizer, the peer adds the step's update to the copy, so `joins` is
+        False. With an outer optimizer, the copy replaces the step, so `joins` is True
+        as well. The shape is `[K, n]`.
       seconds: Time at which the peer finished its step, from `time.time()` or, with
         `dj.peers.simulate`, since the start of the simulation. The entry is NaN if the
         peer finished no step in the round. The shape is `[K, n]`.
-      peers: If the trace comes from a real run with `Peer(join=...)`, entry `i` is the
-        `Peer.index` of peer `i` of this trace. Otherwise, `peers` is None. With `join`,
-        a peer that restarts draws a new random index, and so counts as a new peer.
+      peers: The random indices that the peers drew, if the trace comes from a real run
+        with `Peer(join=...)`. Otherwise, `peers` is None. Column `i` of the arrays
+        above describes the peer whose `Peer.index` was `peers[i]`. With `join`, a peer
+        that restarts draws a new index, and so counts as a new peer.
     """
 
     steps: np.ndarray
@@ -140,9 +141,9 @@ def arrange(records: Sequence[Sequence[Heard]]) -> Trace:
     """Merges the peers' `Peer.trace` logs into one `Trace`, for replaying the run.
 
     `records` has one log per peer. For each step, a log has a `dj.peers.Heard` entry
-    that says which neighbors' models the peer averaged with or copied. The entry also
-    says from which steps these models came. If you build the logs yourself, put the log
-    of peer `i` at position `i` of `records`.
+    that says which neighbors' models the peer used, and from which steps these models
+    came. If you build the logs yourself, put the log of peer `i` at position `i` of
+    `records`.
 
     Raises:
       ValueError: If the logs do not fit together, for example because a peer used a

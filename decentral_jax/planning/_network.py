@@ -22,12 +22,12 @@ class Network:
       num_workers: Number of workers. You need to pass it only if `bandwidth` and
         `latency` are both numbers.
       measured: An optional dictionary of timings, which `dj.planning.measure` fills in.
-        Each value is a pair `(seconds, speed)`: an operation's time on an almost empty
-        array, and its bytes per second. The keys "all-reduce", "all-gather", and
-        "all-to-all" hold the timings of collectives such as JAX's `psum`, `all_gather`,
-        and `all_to_all`. Their `speed` counts the bytes that a worker sends. The key
-        "sign" holds the timing of compressing an array to one bit per entry, and
-        decompressing it. Its `speed` counts the uncompressed bytes. If you omit
+        The keys "all-reduce", "all-gather", and "all-to-all" hold the timings of
+        collectives such as JAX's `psum`, `all_gather`, and `all_to_all`. The key "sign"
+        holds the timing of compressing an array to one bit per entry, and decompressing
+        it. Each timing is a pair `(seconds, speed)`, where `seconds` is the time for an
+        almost empty array. A larger array takes one more second for every `speed` bytes
+        that a worker sends, or compresses in the case of "sign". If you omit
         `measured`, the time of a collective is computed from `bandwidth` and `latency`,
         and compression is assumed to take no time.
 

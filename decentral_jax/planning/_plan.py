@@ -58,9 +58,10 @@ class PlannedStep:
       bytes_sent: Bytes sent per worker per step, on average.
       exchange: Seconds of communication per step, on average. For `dj.send_less` and
         "1-bit DiLoCo" (DiLoCo with one bit per parameter), this number includes an
-        estimate of the time for compression. The estimate is 0 unless your `Network`
-        holds the speed of compression, which `dj.planning.measure` records. If you pass
-        your own `algorithms` to `dj.planning.plan`, compression time is never included.
+        estimate of the time for compression. The estimate is 0 unless the `network`
+        that you pass to `dj.planning.plan` holds the speed of compression. A network
+        returned by `dj.planning.measure` holds this speed. If you pass your own
+        `algorithms` to `dj.planning.plan`, compression time is never included.
       seconds: Seconds per step: the sum of the computation time and the communication
         time (the attribute `exchange`). There is one exception. If you call
         `dj.planning.plan` on a TPU, the plan assumes that the algorithm "streaming
@@ -69,11 +70,11 @@ class PlannedStep:
       state: Bytes of optimizer state per worker. If you passed no optimizer to
         `dj.planning.plan`, this number assumes plain SGD.
       call: Python code that constructs the algorithm. In this code, the name
-        `optimizer` stands for your optimizer. If you pass `different_data=True` but no
-        `optimizer` to `dj.planning.plan`, use the code of the row "1 entry in 16" only
-        with plain SGD. With Adam, that code can settle at a model that does not
-        minimize the overall loss. If you pass Adam as `optimizer`, the row has other
-        code, which suits Adam.
+        `optimizer` stands for your optimizer. With `different_data=True`, a plan can
+        have a row "1 entry in 16", which compresses with error feedback. If you pass no
+        `optimizer` to `dj.planning.plan`, use that row's code only with plain SGD. With
+        Adam, that code can settle at a model that does not minimize the overall loss.
+        If you pass Adam as `optimizer`, the row has other code, which suits Adam.
       loss: For `dj.send_less`, how far the final test loss exceeded that of an
         all-reduce in this library's experiments with small language models. A text such
         as "+0.5 to +2.8%" gives the smallest and the largest increase among the tasks

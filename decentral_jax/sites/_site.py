@@ -257,19 +257,21 @@ class Site:
         others expected its change, for example because the site contributed to the
         previous round.
 
-        In each round, one site decides for all which changes to average. It leaves out
-        any change that it finds damaged. It also leaves out any change that contains
-        NaN or infinity, or is far too large. In all these cases, the site that sent the
-        change logs a warning. The check for large changes compares the changes that are
-        finite and not zero, and applies only in rounds with at least three of them. Let
-        `norm` be a change's Euclidean norm, and `steps` the number of steps that
-        produced it. The change is too large if both `norm / steps` and
-        `norm / sqrt(steps)` exceed 20 times the corresponding median. If a site's
-        change is left out for being too large or not finite, that site continues from
-        the common model. That site also discards the steps that it took while the
-        exchange ran in the background. A late site checks its own change for NaN and
-        infinity, with the same consequences. For damage that the deciding site misses,
-        see the page on :doc:`sites </sites>`.
+        In each round, one site decides which changes all sites will average. It leaves
+        out a change if it finds the uploaded files damaged, for example if a checksum
+        is wrong. It also leaves out any change that contains NaN or infinity, or has
+        far too large a norm compared with the round's other changes. In all these
+        cases, the site that sent the change logs a warning. For damage that the
+        deciding site misses, see the page on :doc:`sites </sites>`.
+
+        The check of the norms compares the changes that are finite and not zero, and
+        applies only in rounds with at least three of them. Let `norm` be a change's
+        Euclidean norm, and `steps` the number of steps that produced it. The change is
+        too large if both `norm / steps` and `norm / sqrt(steps)` exceed 20 times the
+        corresponding median. If a site's change is left out for being too large or not
+        finite, that site continues from the common model. That site also discards the
+        steps that it took while the exchange ran in the background. A late site checks
+        its own change for NaN and infinity, with the same consequences.
 
         Args:
           params: This site's parameters after the step.

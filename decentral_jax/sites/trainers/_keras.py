@@ -9,10 +9,10 @@ from decentral_jax.sites.trainers._guest import Guest, check_options
 def keras(store: Any, **options: Any) -> Any:
     """Returns a callback that makes `model.fit` of Keras train as a site.
 
-    Each batch continues training from the site's own parameters. Between batches, this
-    callback temporarily loads the common model of all sites into `model`, for
-    evaluations and checkpoints. Put this callback first in `callbacks`, so that the
-    other callbacks see the common model. The sites exchange only the trainable
+    Between batches, this callback temporarily loads the common model of all sites into
+    `model`, for evaluations and checkpoints. Before the next batch, it puts back the
+    parameters that this site is training. Put this callback first in `callbacks`, so
+    that the other callbacks see the common model. The sites exchange only the trainable
     variables, so each site keeps its own batch norm statistics. ::
 
         site = dj.sites.trainers.keras("s3://b/run", period=100)
