@@ -35,7 +35,10 @@ class MultiLevelState(NamedTuple):
 
 
 class MultiLevelSharesState(NamedTuple):
-    """State of `multi_level` if `shares` is given."""
+    """State of `multi_level` if you pass `shares`, each worker's share of the data.
+
+    `dj.multi_level` averages models within and between groups of workers.
+    """
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of `update` calls
     # shape=(): the weight of this worker's model in the mean that `dj.eval_params`
@@ -94,10 +97,10 @@ def multi_level(
 
     `hub_topology` must be connected, and may be a schedule of graphs that change from
     round to round. Each row and each column of :math:`H` must sum to 1. Negative
-    weights are allowed only if gossip with them cannot move the hubs' models further
-    apart. To check this, read the property `hub_topology.is_stable`. If `shares` gives
-    the hubs unequal amounts of data, :math:`H` must be symmetric, and negative weights
-    are never allowed. In that case, `dj.multi_level` adjusts :math:`H` for you with
+    weights are allowed only if `hub_topology.is_stable` is True, which means that
+    gossip never increases the variance of the models across hubs. If `shares` gives the
+    hubs unequal amounts of data, :math:`H` must be symmetric, and negative weights are
+    never allowed. In that case, `dj.multi_level` adjusts :math:`H` for you with
     `dj.topology.reweighted`, so that hubs with more data get more weight. Mixing then
     preserves the weighted mean of the hubs' models, in which each hub's weight is its
     share of the data.

@@ -27,9 +27,11 @@ class PushSumState(NamedTuple):
     """State of `push_sum`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: gossip rounds so far
-    # shape=(), at least float32: a number that starts at 1, and that each gossip round
-    # mixes in the same way as the models. Mixing can scale a model up or down, so the
-    # worker divides its mixed model by `weight` to get its new parameters.
+    # shape=(), at least float32: a scale that starts at 1. In each gossip round, a
+    # worker adds up fractions of its own and its neighbors'
+    # `weight * params + updates`. These fractions need not sum to 1. The same fractions
+    # of the workers' `weight` add up to its new `weight`. The worker divides the first
+    # sum by this new `weight` to get its new parameters.
     weight: jax.Array
     # Internal record from which `dj.eval_params` learns which parameters you have
     # excluded from the gossip with `optax.masked` or `optax.partition`.

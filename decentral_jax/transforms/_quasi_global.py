@@ -65,10 +65,10 @@ def quasi_global_momentum(
     This transformation is a complete optimizer: use it alone, or after transformations
     of gradients, such as clipping. Do not chain it with another optimizer. `topology`
     gives the matrix :math:`W`. Each row and each column of :math:`W` must sum to 1.
-    Negative weights are allowed only if gossip with them cannot move the workers'
-    models further apart. To check this, read the property `topology.is_stable`. The
-    topology may cycle through several graphs, one per step. `wire_dtype` is the dtype
-    to which messages are rounded; see `dj.mix`.
+    Negative weights are allowed only if `topology.is_stable` is True, which means that
+    gossip never increases the variance of the models across workers. The topology may
+    cycle through several graphs, one per step. `wire_dtype` is the dtype to which
+    messages are rounded; see `dj.mix`.
 
     Let `k` be `topology.max_degree`, the largest number of neighbors of any worker.
     With float32 parameters, a worker sends at most `k` times the size of the parameters

@@ -20,11 +20,12 @@ __all__ = ["RingleaderState", "ringleader"]
 class RingleaderState(NamedTuple):
     """State of `ringleader`, which gives slow and fast workers equal weight.
 
-    `dj.ringleader` wraps the master's optimizer, and groups its steps into *rounds*.
-    Each round needs at least one gradient from every worker. Gradients for the next
-    round can arrive before the current round ends. The state therefore records two
-    rounds: even rounds in row 0 of `counts`, `means`, and `total`, and odd rounds in
-    row 1.
+    `dj.ringleader` wraps the master's optimizer, and groups the optimizer's steps into
+    *rounds* of one step per worker. A round's first step waits until every worker has
+    sent a gradient. Once a worker's gradient has triggered a step, that worker's
+    further gradients count toward the next round, even if the current round has not
+    ended. The state therefore records two rounds: even rounds in row 0 of `counts`,
+    `means`, and `total`, and odd rounds in row 1.
     """
 
     wants_worker = True  # from the master

@@ -17,13 +17,14 @@ __all__ = ["RingmasterState", "ringmaster"]
 class RingmasterState(NamedTuple):
     """State of `ringmaster`, which ignores gradients that are too old.
 
-    A gradient is too old if its age in steps is at least the argument `threshold` of
-    `ringmaster`. Only applied gradients count as steps.
+    A gradient's *delay* is the number of steps by which it is out of date on arrival.
+    Only applied gradients count as steps. A gradient is too old if its delay is at
+    least the argument `threshold` of `ringmaster`.
     """
 
-    # shape=(threshold,), dtype=int32: the ages of the last `threshold` applied
-    # gradients, counted in arrivals of both applied and ignored gradients. The latest
-    # arrival has age 1. Entries that are not used yet hold the largest int32.
+    # shape=(threshold,), dtype=int32: how long ago each of the last `threshold` applied
+    # gradients arrived. An entry starts at 1, and grows by 1 with each further arrival,
+    # whether applied or ignored. Entries that are not used yet hold the largest int32.
     ages: jax.Array
     # State of the wrapped optimizer.
     inner: optax.OptState

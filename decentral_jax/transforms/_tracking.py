@@ -73,9 +73,10 @@ def track_gradients(
     gradients, up to rounding: :math:`\sum_i y_{t,i} = \sum_i g_{t,i}`.
 
     In a chain, place this transformation before the optimizer. End the chain with
-    `dj.gossip`. `topology` must be connected and doubly stochastic (the rows and
-    columns of :math:`W` sum to 1). If the topology cycles through several graphs, one
-    per step, only their union must be connected. `wire_dtype` is the dtype to which
+    `dj.gossip`. `topology` must be connected. If it cycles through several graphs, one
+    per step, only their union must be connected. Each row and each column of :math:`W`
+    must sum to 1. Negative weights are allowed only if `topology.is_stable` is True,
+    and you do not pass `active` to `update`. `wire_dtype` is the dtype to which
     messages are rounded. If a worker passes `active=False` to `update`, it and its
     neighbors ignore each other's trackers in that step. The worker still adds
     :math:`g_t - g_{t-1}`, so the two sums above stay equal. See `dj.mix` for details of
@@ -168,8 +169,9 @@ class AcceleratedTrackingState(NamedTuple):
     # `when="phase_end"`, this field is None.
     now: PyTree
     # Values of the fields `now` and `tracker` before the most recent gossip round. The
-    # next round computes a momentum term from them. At the start of a phase, this field
-    # equals `(now, tracker)`. With `when="phase_end"`, this field is None.
+    # gossip has momentum: each round also adds a fraction of the previous round's
+    # change to `now` and to `tracker`. At the start of a phase, this field equals
+    # `(now, tracker)`. With `when="phase_end"`, this field is None.
     before: PyTree
     # State of the wrapped optimizer.
     inner: optax.OptState
@@ -212,9 +214,10 @@ def accelerated_tracking(
     workers' trackers equals the sum of all workers' :math:`\bar g_k`, up to rounding:
     :math:`\sum_i y_{k+1,i} = \sum_i \bar g_{k,i}`.
 
-    `topology` must be static (one fixed graph), connected, symmetric, and doubly
-    stochastic (the rows and columns of its mixing matrix sum to 1). In addition, this
-    matrix must not have the eigenvalue -1, because gossip with such a matrix oscillates
+    `topology` must be static (one fixed graph), connected, and symmetric. Each row of
+    its mixing matrix must sum to 1. Negative weights are allowed only if
+    `topology.is_stable` is True, and you do not pass `active` to `update`. The matrix
+    must not have the eigenvalue -1, because gossip with such a matrix oscillates
     forever. The optimizer's schedules, such as a learning-rate schedule, advance once
     per phase.
 

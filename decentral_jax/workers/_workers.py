@@ -374,14 +374,14 @@ class Workers:
             the fields `params` and `opt_state`.
           params: The parameters of all workers, or the nnx model that the
             `nnx.Optimizer` updates. Leave it out if you pass a train state.
-          split: With True, each device of `Workers.mesh` holds a copy of the returned
-            model. If a worker's model is split over several devices, each device
-            instead holds the corresponding shard of the returned model. With False,
-            each process gets the whole model on one of its devices. The default is True
-            if the mesh has axes of the type `jax.sharding.AxisType.Explicit`. The
-            default is also True if the workers have inner axes (`Workers(inner=...)`),
-            and all workers run in this process. In all other cases, the default is
-            False.
+          split: Whether to leave the returned model on all devices of `Workers.mesh`.
+            With True, the model is laid out as within one worker. Each device thus
+            holds a full copy, or its shard if a worker's model is split over several
+            devices. With False, each process gets the whole model on one of its
+            devices. The default is True if the mesh has axes of the type
+            `jax.sharding.AxisType.Explicit`. The default is also True if the workers
+            have inner axes (`Workers(inner=...)`), and all workers run in this process.
+            In all other cases, the default is False.
 
         Returns:
           One model, with the type and structure of `params`, but without the worker
@@ -514,13 +514,13 @@ class Workers:
             While the workers communicate inside the conditional, XLA cannot run the
             rest of the step. XLA may also need separate memory for the conditional's
             results, even in steps that send nothing. With `specialize=True`, the host
-            keeps its own copies of the step counters in the arguments, and advances
-            them itself. Before each step, `spmd` predicts which branches the step will
-            take, and runs a program that contains only those branches. Each program is
-            compiled when it is first needed. For the same shapes, dtypes, and static
-            arguments, at most 32 such programs are compiled. Any further kinds of steps
-            run a general program that keeps the conditionals. If the host does not know
-            a counter's value yet, as after you restore a checkpoint, the call waits to
+            keeps track of the values of the step counters that `fn` receives. From
+            these values, `spmd` predicts which branches the next step will take, and
+            runs a program that contains only those branches. Each program is compiled
+            when it is first needed. For the same shapes, dtypes, and static arguments,
+            at most 32 such programs are compiled. Any further kinds of steps run a
+            general program that keeps the conditionals. If the host does not know a
+            counter's value yet, as after you restore a checkpoint, the call waits to
             read that value from the devices. A conditional stays in every program if
             its condition depends on data, such as the batch, or differs between
             workers. `specialize` has no effect if you call the returned function inside
