@@ -85,9 +85,9 @@ class CommunicationCost:
     `CommunicationCost`, you get a table.
 
     Attributes:
-      collectives: The traffic in detail, as `Collective` objects. Each object covers
-        all operations of one kind over one axis, such as all the all-reduces over the
-        axis "workers".
+      collectives: The traffic, summed into one `Collective` per kind of operation and
+        JAX axis. For example, one of them covers all the all-reduces over the axis
+        "workers".
       is_exact: False if the numbers of bytes and collectives are only estimates, which
         happens in three cases. If a `while` loop contains a collective, only one
         iteration of the loop is counted. If the traffic depends on a condition that
@@ -189,8 +189,9 @@ def communication_cost(
         traces these arguments, as `jax.jit` would. If `fn` needs a topology, a string,
         or a Python flag, bind that argument with `functools.partial`. A function from
         `spmd` is an exception: you can pass its static arguments directly.
-      axis_sizes: Maps the name of each worker axis to its size, as `Workers.sizes`
-        does. Pass it if `fn` is a step for one worker.
+      axis_sizes: Pass it if `fn` is a step for one worker. It maps the name of each JAX
+        axis that runs over workers to the number of workers along it, as in
+        `{"workers": 8}`. If you have a `dj.Workers`, pass its attribute `sizes`.
       inner: How one worker's devices are arranged, such as `{"fsdp": 2}` for two
         devices per worker. `Workers.inner` has this form. Pass it if `fn` is a step for
         one worker, and that worker has several devices.

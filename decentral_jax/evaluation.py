@@ -43,12 +43,15 @@ def eval_params(
 
     The algorithm may be wrapped in `optax.chain`, `optax.masked`, or `optax.partition`.
     If a mask excludes a leaf from the algorithm, that leaf is averaged directly from
-    `params`. To mask your own algorithm that has `evaluation_params`, keep a tree with
-    the structure of the parameters, such as a momentum, at any depth of its state.
-    Build this tree from the parameters that `init` receives. `eval_params` recognizes
-    the excluded leaves by the `optax.MaskedNode` placeholders in that tree. It ignores
-    the trees of optimizers that your algorithm itself masks. If it finds no tree, it
-    passes all leaves to `evaluation_params`, and logs a warning if any of them changes.
+    `params`.
+
+    If you mask an algorithm of your own that has `evaluation_params`, its state must
+    show which leaves are excluded. For this purpose, keep a tree with the structure of
+    the parameters, such as a momentum, at any depth of the state. Build this tree from
+    the parameters that `init` receives, in which `optax.MaskedNode` replaces the
+    excluded leaves. `eval_params` ignores the trees of optimizers that your algorithm
+    itself masks. If it finds no tree, it passes all leaves to `evaluation_params`, and
+    logs a warning if any of them changes.
 
     `eval_params` also averages leaves that the workers never exchange during training,
     such as a layer that each worker trains alone. It returns integer leaves unchanged.
@@ -60,12 +63,12 @@ def eval_params(
     not even sent, whereas a smaller one may be. `dj.communication_cost` always counts
     an equal leaf as sent, because that function cannot see the leaf's values.
 
-    If each worker has several devices, the workers by default skip this comparison.
-    Equal leaves are then sent and averaged too, which can introduce a rounding error.
-    With some algorithms, such as `dj.local_sgd` but not `dj.all_reduce_sgd`, you can
-    have frozen leaves compared. To do so, exclude them from the algorithm with
-    `optax.masked` or `optax.partition`. The comparison is still silently skipped for a
-    leaf if another optimizer keeps state for it, such as a momentum.
+    If each worker has several devices, even equal leaves can be sent and averaged,
+    which can introduce a rounding error. To avoid this error for frozen leaves, exclude
+    them from the algorithm with `optax.masked` or `optax.partition`. This remedy works
+    with `dj.local_sgd` and `dj.d_psgd`, for example, but not with `dj.all_reduce_sgd`.
+    It also fails silently for a leaf for which `opt_state` still holds state, such as
+    the momentum of an optimizer chained outside the mask.
 
     Args:
       opt_state: The optimizer state, as `init` and `update` return it. For an

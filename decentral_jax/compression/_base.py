@@ -50,14 +50,15 @@ class Exchange(Protocol):
         ...
 
     def rounded_mean(self, tree: Tree) -> tuple[Tree, Tree]:
-        """Averages over all workers, and accounts for rounding in half precision.
+        """Returns the mean over all workers, and a correction for its rounding error.
 
-        The mean of a floating-point array has the dtype of that array. A dtype such as
-        bfloat16 cannot hold every mean exactly, so the mean is rounded. The method
-        returns `(mean, correction)`. The correction has the shapes of `tree`, and can
-        differ between workers. It is float32 for arrays in half precision, and 0 for
-        float32 arrays. Computed in at least float32, the workers' average of
-        `tree + correction` equals the rounded `mean`.
+        The result is a pair `(mean, correction)` of trees with the shapes of `tree`.
+        The mean of a floating-point array has the dtype of that array, so in a dtype
+        such as bfloat16, the mean is rounded. The rounding error is divided among the
+        workers, and `correction` is this worker's share. Computed in at least float32,
+        the workers' average of `tree + correction` equals the rounded `mean`. For an
+        array in half precision, the correction has the dtype float32. For a float32
+        array, the correction is an array of zeros.
         """
         ...
 
@@ -113,11 +114,12 @@ class Compressor(Protocol):
           `own` may be wider.
 
           In half precision, rounding can make `mean` deviate from the average of `own`.
-          To avoid this deviation, convert `own` to float32, and add a correction to it.
-          To get the correction, call `mean, correction = exchange.rounded_mean(tree)`
-          instead of `exchange.mean(tree)`. If `tree` holds compressed arrays, their
-          decompression must be linear, and you must decompress `correction` before you
-          add it. Error feedback then makes up for the rounding in a later exchange.
+          To avoid this deviation, average the arrays that you send with
+          `mean, correction = exchange.rounded_mean(arrays)` instead of
+          `exchange.mean(arrays)`. If these arrays are compressed, decompress both
+          results. This works only if decompression is a linear function of the arrays.
+          Then convert each array of `own` to float32, and add its `correction`. Error
+          feedback will make up for the rounding in a later exchange.
         """
         raise NotImplementedError
 
@@ -429,10 +431,10 @@ def rounded_together(
 
 
 class Selection(Codec):
-    """A codec that uses the PRNG key to select which entries of an array to send.
+    """A codec with which all workers send the same subset of an array's entries.
 
-    All workers use the same key, so they select the same entries, and need not send the
-    positions.
+    The PRNG key that `compress` receives selects the entries. All workers use the same
+    key, so they need not send the positions.
     """
 
     linear = True

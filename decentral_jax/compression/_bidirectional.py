@@ -188,8 +188,10 @@ def bidirectional(codec: Codec, back: Codec | None = None) -> Bidirectional:
 
     Raises:
       ValueError: If `codec` is linear.
-      ValueError: If `codec` or `back` has `whole_model=True`, or is `top_k(k=...)` or
-        `cosine_top_k`. These codecs cannot compress each part of an update separately.
+      ValueError: If `codec` or `back` cannot compress each part of an update
+        separately. This rules out `cosine_top_k`, and `top_k` with `k` in place of
+        `ratio`. It also rules out any codec with `whole_model=True`, which compresses
+        all leaves as one vector.
 
     References:
       Tang et al., "DoubleSqueeze: Parallel Stochastic Gradient Descent with Double-pass

@@ -27,12 +27,12 @@ class BlockQuantize(Codec):
     ) -> tuple[jax.Array, jax.Array]:
         """Cuts `x` into blocks of up to `block` entries, and compresses each block.
 
-        One bit stores the sign of each entry. With `bits=2`, a second bit marks the
-        entry as large if its absolute value exceeds the root mean square of its block.
-        The method returns two arrays, and the first holds these bits, packed into
-        bytes. With `bits=1`, the second holds the mean absolute value of each block.
-        With `bits=2`, it holds two such means per block: one of the small entries, and
-        one of the large entries. Its shape is `[bits, number of blocks, 1]`.
+        Each entry gets a sign bit. With `bits=2`, a second bit marks the entry as large
+        if its absolute value exceeds the root mean square of its block. The method
+        returns two arrays, and the first holds these bits, packed into bytes. With
+        `bits=1`, the second holds the mean absolute value of each block. With `bits=2`,
+        it holds two such means per block: one of the small entries, and one of the
+        large entries. Its shape is `[bits, number of blocks, 1]`.
         """
         blocks = self._in_blocks(wide(x))
         sizes = jnp.abs(blocks)
@@ -100,11 +100,12 @@ def block_quantize(bits: int, *, block: int = 512) -> BlockQuantize:
               \quad \text{for } k \in S, \qquad \mathrm{sgn}(0) = 1.
 
     The compression is biased: its errors do not average out over many steps. Use this
-    codec with `dj.error_feedback`, which stores the errors and sends them later. Unless
-    its mean magnitude rounds to zero, a block has a larger norm than its compression
-    error. Error feedback relies on this property to keep the stored errors bounded. For
-    a long block of normally distributed entries, the squared error is about 12% of the
-    block's squared norm with two bits, and about 36% with one bit.
+    codec with `dj.error_feedback`, which stores the errors and sends them later. To
+    keep the stored errors bounded, error feedback relies on each block's error having a
+    smaller norm than the block. This holds unless the block's mean magnitude is zero,
+    or underflows to zero in the leaf's dtype. For a long block of normally distributed
+    entries, the squared error is about 12% of the block's squared norm with two bits,
+    and about 36% with one bit.
 
     A block of zeros stays zero. An outlier affects only its own block, whereas with the
     codecs `sign` and `quantize`, it affects the whole leaf. If the magnitudes in a

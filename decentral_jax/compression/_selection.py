@@ -258,11 +258,11 @@ def random_k(ratio: float) -> RandomK:
     positions. `random_block` is usually faster: it sends the same number of entries,
     but in one consecutive block.
 
-    The codec treats the flattened leaf as a circle, in which the first entry follows
-    the last. Starting at a random entry, it cuts this circle into :math:`k` segments of
-    almost equal length. It then draws one entry from each segment. Every entry of the
-    leaf is sent with the same probability, :math:`k / N`. For a leaf :math:`x`, the
-    expected squared error after compression and decompression is
+    To spread the chosen entries over the leaf, `random_k` cuts the flattened leaf into
+    :math:`k` segments of almost equal length, and draws one entry from each. The first
+    segment starts at a random entry, and the segments wrap around the end of the leaf.
+    Every entry of the leaf is sent with the same probability, :math:`k / N`. For a leaf
+    :math:`x`, the expected squared error after compression and decompression is
     :math:`(1 - k / N) \|x\|^2`.
 
     References:

@@ -162,14 +162,14 @@ class Loader(Iterator[PyTree]):
         """Continues reading at `state`, a position that `get_state` has returned.
 
         The position may come from another loader, such as that of an earlier run. Both
-        loaders must have the same `data` and `seed`. If their worker axes have the same
-        names and sizes, the loaders must also have the same `batch_size` and `shards`.
+        loaders must have the same `data` and `seed`. Their `batch_size` and `shards`
+        may differ only if their workers differ too, in number, grouping, or axis names.
 
-        If the number of workers has changed, each worker has different examples, so the
-        loader cannot continue in the earlier order. It logs a warning, and continues
-        in a new order. It also converts the position, so that the total number of
-        examples already read stays about the same. For example, batch 100 with 4
-        workers becomes batch 50 with 8 workers, at the same `batch_size`.
+        After an allowed change of `batch_size`, `shards`, or the number of workers, the
+        loader cannot continue in the earlier order. It logs a warning, and continues in
+        a new order. It also converts the position, so that the total number of examples
+        already read stays about the same. For example, batch 100 with 4 workers becomes
+        batch 50 with 8 workers, at the same `batch_size`.
         """
         if state is None:
             raise ValueError(

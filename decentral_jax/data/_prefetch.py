@@ -112,9 +112,10 @@ def prefetch(batches: Iterable[PyTree], workers: Workers, size: int = 2) -> Pref
     Args:
       batches: An iterable of batches, such as a `Loader`. Each array of a batch must
         have one row per worker of this process, as in `[workers, batch_size, ...]`.
-        If `workers` has several axes, the array's shape must start with
-        `workers.local.shape`. For example, if a single process runs
+        If this process runs two groups of eight workers, as in
         `dj.Workers({"hub": 2, "worker": 8})`, the shape is `[2, 8, batch_size, ...]`.
+        In general, the leading axes must match those of `workers.local`, the array that
+        holds the indices of this process's workers.
       workers: The workers that receive the batches.
       size: Number of batches to keep on the devices, including the one that `next`
         returns.

@@ -41,8 +41,8 @@ class Run(NamedTuple):
     params: Any  # The master's final parameters, in the dtypes of the initial ones.
     opt_state: optax.OptState  # The final state of the optimizer.
     model_state: Any  # The final model state, such as batch statistics, or None.
-    # The loss and metrics by name, if you passed `has_aux=True`. Each is an array
-    # [K, ...] with one row per applied gradient.
+    # The loss and the other metrics by name, or an empty dictionary unless you passed
+    # `has_aux=True`. Each value is an array [K, ...] with one row per applied gradient.
     metrics: dict[str, np.ndarray]
     # Records which worker sent each applied gradient, and the gradient's staleness: the
     # number of updates by which it was out of date. To replay the run, pass the trace

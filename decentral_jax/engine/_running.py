@@ -94,10 +94,10 @@ def run(
     With `synchronous=True`, the master waits for the workers, and averages their
     gradients in one update. The new model state is then the mean of the states that
     came with these gradients. In both modes, BatchNorm's statistics therefore need more
-    batches to adapt to the data than with one worker. With `synchronous=True`, they
-    need about n times as many batches in total. In the default mode, the workers
-    start from stale states, so statistics with a momentum of 0.9 or more need up to
-    about 2n times as many. If a run is short and has many workers, use a smaller
+    batches, summed over all workers, to adapt to the data than with one worker. With
+    `synchronous=True`, they need about n times as many. In the default mode, the
+    workers start from stale states, so statistics with a momentum of 0.9 or more need
+    up to about 2n times as many. If a run is short and has many workers, use a smaller
     momentum for BatchNorm.
 
     Values of the model state that are not floating-point, such as counters and PRNG
@@ -174,9 +174,9 @@ def run(
         out of batches, or if `num_gradients` is not a multiple of `num_workers`. To
         extend a finished run, pass a larger `num_gradients`.
       checkpoint_every: Number of applied gradients between two checkpoints. With
-        `synchronous=True`, one update applies several gradients. A checkpoint is then
-        saved after each update that reaches or passes a multiple of `checkpoint_every`.
-        A last checkpoint is saved at the end of the run.
+        `synchronous=True`, a checkpoint is saved after each update in which the count
+        of applied gradients reaches or passes a multiple of `checkpoint_every`. In both
+        modes, a last checkpoint is saved at the end of the run.
 
     Raises:
       TypeError, ValueError: If an argument is invalid, or inconsistent with the others.

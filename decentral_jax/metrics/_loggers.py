@@ -203,6 +203,11 @@ class ProgressBar(Logger):
             self._bar.start()
 
     def log(self, step: int, metrics: Mapping[str, float]) -> None:
+        """Moves the bar to `step`, and shows `metrics` in place of the earlier ones.
+
+        `metrics` maps names to numbers, as in `{"loss": 0.5}`. To get such a dictionary
+        from the workers' metrics, call `dj.metrics.summarize`.
+        """
         step = check_step("step", step)
         words = [f"{name} {value:.4g}" for name, value in floats(metrics).items()]
         if self._bar is not None:
