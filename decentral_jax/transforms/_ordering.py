@@ -202,7 +202,8 @@ def random_reshuffling(
 
     This method is known as distributed random reshuffling (D-RR). The first epoch
     visits the examples in the order of their indices, so shuffle the data once before
-    training. `num_examples` is the number of examples per worker.
+    training. `num_examples` is the number of examples that each worker visits in one
+    epoch.
 
     Place this transformation first in a chain, and get the examples of each step from
     `dj.next_examples`. `update` takes one gradient per example, stacked along a leading
