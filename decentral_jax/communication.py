@@ -87,7 +87,7 @@ class CommunicationCost:
     Attributes:
       collectives: The traffic, summed into one `Collective` per kind of operation and
         JAX axis. For example, one of them covers all the all-reduces over the axis
-        "workers".
+        "workers". Operations that span several axes are summed separately.
       is_exact: False if the numbers of bytes and collectives are only estimates, which
         happens in three cases. If a `while` loop contains a collective, only one
         iteration of the loop is counted. If the traffic depends on a condition that

@@ -102,14 +102,15 @@ def block_quantize(bits: int, *, block: int = 512) -> BlockQuantize:
     The compression is biased: its errors do not average out over many steps. Use this
     codec with `dj.error_feedback`, which stores the errors and sends them later. To
     keep the stored errors bounded, error feedback relies on each block's error having a
-    smaller norm than the block. This holds unless the block's mean magnitude is zero,
-    or underflows to zero in the leaf's dtype. For a long block of normally distributed
-    entries, the squared error is about 12% of the block's squared norm with two bits,
-    and about 36% with one bit.
+    smaller norm than the block. For a nonzero block, this holds unless computing a mean
+    magnitude overflows, or underflows to zero in the leaf's dtype. For a long block of
+    normally distributed entries, the squared error is about 12% of the block's squared
+    norm with two bits, and about 36% with one bit.
 
     A block of zeros stays zero. An outlier affects only its own block, whereas with the
-    codecs `sign` and `quantize`, it affects the whole leaf. If the magnitudes in a
-    group add up to more than float32 can hold, about 3e38, the group becomes infinite.
+    codecs `sign` and `quantize`, it affects the whole leaf. Unless the leaf is float64,
+    a group becomes infinite if its magnitudes add up to more than float32 can hold,
+    about 3e38.
 
     With two bits, compression makes a block of 512 float32 entries 15.06 times smaller.
     With one bit, the factor is 30.12.
