@@ -196,13 +196,13 @@ def cosine_top_k(
     from the code that DeMo's authors published. With these defaults, a worker sends 176
     bytes for a tile of 4,096 float32 entries, 93 times fewer than without compression.
 
-    All tiles of a leaf have the same shape. Along each of the last two axes, the tiles'
-    size is usually the largest divisor of the axis's length that is at most `tile`. For
-    example, with `tile=64`, an axis of 96 entries is cut into two pieces of 48. If the
-    axis is longer than `tile` and this divisor is below `tile / 2`, the codec pads the
-    axis instead. It adds just enough zeros to cut the axis into `ceil(length / tile)`
-    equal pieces. For example, an axis of 67 entries is padded to 68, and cut into two
-    pieces of 34.
+    All tiles of a leaf have the same shape. For each of the last two axes, the codec
+    finds the largest divisor of the axis's length that is at most `tile`. It cuts the
+    axis into pieces of that size, unless the axis is longer than `tile` and the divisor
+    is below `tile / 2`. In that case, it adds just enough zeros to cut the axis into
+    `ceil(length / tile)` equal pieces. For example, with `tile=64`, an axis of 96
+    entries is cut into two pieces of 48. An axis of 67 entries is padded to 68, and cut
+    into two pieces of 34.
 
     Args:
       k: Number of coefficients to keep per tile. If a tile has fewer than `k`

@@ -176,7 +176,7 @@ def sign() -> Sign:
     .. math:: C(x) = \frac{\|x\|_1}{N} \, \mathrm{sgn}(x), \qquad \mathrm{sgn}(0) = 1
 
     If the magnitudes in a leaf add up to more than float32 can hold, about 3e38, the
-    scale becomes infinite.
+    scale becomes infinite, unless the leaf is float64.
 
     References:
       Karimireddy et al., "Error Feedback Fixes SignSGD", ICML 2019, Section 4.

@@ -242,7 +242,7 @@ class CSV(_RowFile):
     If a metric's name begins with `=`, `+`, `-`, or `@`, a spreadsheet program could
     interpret it as a formula. To prevent this, the logger writes an apostrophe before
     the name in the header. A name that is a number, such as `-1`, gets no apostrophe.
-    If you log both `=a` and `'=a`, the column of `=a` is named
+    If the first call of `log` has both `=a` and `'=a`, the column of `=a` is named
     `'=a (apostrophe added)`, so that the two columns have different names.
 
     Example:

@@ -443,7 +443,8 @@ class Peer:
         """Disconnects this peer. Its neighbors continue without it.
 
         The peer first waits for neighbors that still need the last model that it has
-        passed to `start`, or are still receiving the result of `finish`. If you pass a
+        passed to `start`, or are still receiving the result of `finish`. It does not
+        wait to deliver that last model to neighbors in `Peer.ignored`. If you pass a
         number as `timeout` to this method, the peer waits at most that many seconds.
         With the default of None, the total wait has no limit, but the peer gives up on
         a neighbor that stays silent for the time set with `Peer(timeout=...)`. That

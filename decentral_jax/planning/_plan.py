@@ -59,8 +59,8 @@ class PlannedStep:
       exchange: Seconds of communication per step, on average. For `dj.send_less` and
         "1-bit DiLoCo" (DiLoCo with one bit per parameter), this number includes an
         estimate of the time for compression. The estimate is 0 unless the `network`
-        that you pass to `dj.planning.plan` holds the speed of compression. A network
-        returned by `dj.planning.measure` holds this speed. If you pass your own
+        that you pass to `dj.planning.plan` holds the speed of compression. With two or
+        more workers, `dj.planning.measure` returns such a network. If you pass your own
         `algorithms` to `dj.planning.plan`, compression time is never included.
       seconds: Seconds per step: the sum of the computation time and the communication
         time (the attribute `exchange`). There is one exception. If you call

@@ -60,8 +60,8 @@ def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topol
         bound must be in [-1, 1).
 
     Raises:
-      ValueError: If `min_eigenvalue` is so close to 1 that the weights round to 0 in
-        float64, and no longer connect the workers.
+      ValueError: If `min_eigenvalue` is so close to 1 that the weights become too small
+        to count as edges, and no longer connect the workers.
 
     Example:
       >>> import decentral_jax as dj
