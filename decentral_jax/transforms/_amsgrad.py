@@ -193,7 +193,9 @@ def project(
     If you project after `dj.def_sgd` or `dj.def_a_sgd`, pass `detach=0.6` to that
     algorithm, or use `dj.ef_sgd` instead. With the default `detach=0.3`, the model for
     evaluation can diverge without an error. The algorithm mistakes the projection for a
-    change of its residual, and applies it to that model `1 / detach` times.
+    change of its residual, and applies it to that model `1 / detach` times. Also keep
+    the default `period=1` in all three algorithms. With a longer period, the model for
+    evaluation can move ever further from the set, even with `detach=0.6`.
 
     Raises:
       TypeError: If `projection` is not a function.

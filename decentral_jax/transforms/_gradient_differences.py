@@ -21,9 +21,9 @@ class GradientDifferencesState(NamedTuple):
     """State of `gradient_differences`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
-    # Sum of the compressed messages that this worker has sent, which approximates its
-    # gradient. Each message is the compressed difference between the gradient and this
-    # sum. Shaped like the parameters, in at least float32.
+    # Estimate of this worker's gradient. Each step compresses the difference between
+    # the gradient and this estimate, and adds the result to the estimate. Shaped like
+    # the parameters, in at least float32.
     estimate: optax.Updates
     # Mean of the estimates of all workers, equal on all workers. Shaped like the
     # parameters, in at least float32.
