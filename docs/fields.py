@@ -10,7 +10,7 @@ def comments_of_fields(named_tuple: type) -> dict[str, str]:
     source = textwrap.dedent(inspect.getsource(named_tuple))
     lines = source.splitlines()
     comments = {}
-    for node in ast.walk(ast.parse(source)):
+    for node in ast.parse(source).body[0].body:
         if not (isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name)):
             continue
         first = node.lineno - 1

@@ -14,6 +14,10 @@ class State(NamedTuple):
     mean: float
     without_comment: float
 
+    def total(self):
+        product: float = self.count * self.mean  # not a field
+        return product
+
 
 def test_comments_above_and_beside_a_field_describe_it():
     lines = ["A state."]
