@@ -67,11 +67,10 @@ def measure_agreement(
 
     You can pass `dj.measure_agreement(...)` as the `exchange` of
     `dj.average_parameters`. If you weight the workers, by passing `worker_weight` to
-    `update`, the means and sums in both formulas above use these weights. A
-    worker with weight 0 thus does not count. Before compression, each :math:`d_i` is
-    multiplied by its worker's weight, and divided by the mean weight. :math:`e_i` is
-    what remains of these scaled updates, so the formula for the residual also uses the
-    scaled :math:`d_i`.
+    `update`, the means and sums in both formulas above use these weights. A worker with
+    weight 0 thus does not count. In the residual only, the weights enter a second time,
+    because compression acts on weighted updates. In that formula, :math:`d_i` stands
+    for the update times its worker's weight, divided by the mean weight.
 
     The agreement is meaningful only if `exchange` returns the same :math:`\bar d` on
     all workers. So do not rely on the agreement with `dj.error_reset`, whose result can

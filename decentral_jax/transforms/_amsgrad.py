@@ -192,10 +192,9 @@ def project(
 
     If you project after `dj.def_sgd` or `dj.def_a_sgd`, pass `detach=0.6` to that
     algorithm, or use `dj.ef_sgd` instead. With the default `detach=0.3`, the model for
-    evaluation can diverge without an error. The algorithm mistakes the projection for a
-    change of its residual, and applies it to that model `1 / detach` times. Also keep
-    the default `period=1` in all three algorithms. With a longer period, the model for
-    evaluation can move ever further from the set, even with `detach=0.6`.
+    evaluation can diverge without an error. Also keep the default `period=1` in all
+    three algorithms. With a longer period, the model for evaluation can move ever
+    further from the set, even with `detach=0.6`.
 
     Raises:
       TypeError: If `projection` is not a function.
@@ -217,6 +216,8 @@ def project(
 
     def update(updates, params):
         params = require_params(params, "project")
+        # Error feedback with `detach` mistakes the projection's move for a change of
+        # its residual. The model for evaluation thus moves 1 / detach times as far.
         ends = projection(optax.apply_updates(params, updates))
         return jax.tree.map(jnp.subtract, ends, params)
 

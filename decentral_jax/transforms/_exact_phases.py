@@ -20,10 +20,9 @@ class ExactPhasesState(NamedTuple):
     """State of `exact_phases`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of `update` calls
-    # The mean gradient for the optimizer's next step, as far as it has been computed.
-    # First, the worker adds up R of its own gradients, each divided by R, where R is
-    # the argument `rounds` of `exact_phases`. Gossip then averages these sums over all
-    # workers. Shaped like the parameters, in at least float32.
+    # Buffer for the gradient that the optimizer will use in its next step. The worker
+    # first accumulates the mean of its own gradients here. Gossip then averages this
+    # buffer over all workers. Shaped like the parameters, in at least float32.
     average: optax.Updates
     # State of the wrapped optimizer.
     inner: optax.OptState

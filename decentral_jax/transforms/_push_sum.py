@@ -27,11 +27,9 @@ class PushSumState(NamedTuple):
     """State of `push_sum`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: gossip rounds so far
-    # shape=(), at least float32: a scale that starts at 1. In each gossip round, a
-    # worker adds up fractions of its own and its neighbors'
-    # `weight * params + updates`. These fractions need not sum to 1. The same fractions
-    # of the workers' `weight` add up to its new `weight`. The worker divides the first
-    # sum by this new `weight` to get its new parameters.
+    # shape=(), at least float32: the number by which this worker divides its model
+    # after each gossip round, to undo any scaling that gossip has caused. The number
+    # starts at 1. The formulas of `dj.push_sum` call it `w`, and show how it changes.
     weight: jax.Array
     # Internal record from which `dj.eval_params` learns which parameters you have
     # excluded from the gossip with `optax.masked` or `optax.partition`.

@@ -20,12 +20,11 @@ __all__ = ["RingleaderState", "ringleader"]
 class RingleaderState(NamedTuple):
     """State of `ringleader`, which gives slow and fast workers equal weight.
 
-    `dj.ringleader` wraps the master's optimizer, and groups the optimizer's steps into
-    *rounds* of one step per worker. A round's first step waits until every worker has
-    sent a gradient. Once a worker's gradient has triggered a step, that worker's
-    further gradients count toward the next round, even if the current round has not
-    ended. The state therefore records two rounds: even rounds in row 0 of `counts`,
-    `means`, and `total`, and odd rounds in row 1.
+    `dj.ringleader` wraps the master's optimizer. It collects the workers' gradients in
+    *rounds*, each of which needs at least one gradient from every worker. Some workers
+    can already send gradients for the next round before the current round has ended.
+    The state therefore records two rounds: even rounds in row 0 of `counts`, `means`,
+    and `total`, and odd rounds in row 1.
     """
 
     wants_worker = True  # from the master

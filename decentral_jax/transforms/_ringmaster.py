@@ -22,9 +22,9 @@ class RingmasterState(NamedTuple):
     least the argument `threshold` of `ringmaster`.
     """
 
-    # shape=(threshold,), dtype=int32: how long ago each of the last `threshold` applied
-    # gradients arrived. An entry starts at 1, and grows by 1 with each further arrival,
-    # whether applied or ignored. Entries that are not used yet hold the largest int32.
+    # shape=(threshold,), dtype=int32: for each of the last `threshold` applied
+    # gradients, 1 plus the number of gradients (applied or ignored) that arrived after
+    # it. Entries that are not used yet hold the largest int32.
     ages: jax.Array
     # State of the wrapped optimizer.
     inner: optax.OptState

@@ -75,11 +75,16 @@ def track_gradients(
     In a chain, place this transformation before the optimizer. End the chain with
     `dj.gossip`. `topology` must be connected. If it cycles through several graphs, one
     per step, only their union must be connected. Each row and each column of :math:`W`
-    must sum to 1. Negative weights are allowed only if `topology.is_stable` is True,
-    and you do not pass `active` to `update`. `wire_dtype` is the dtype to which
-    messages are rounded. If a worker passes `active=False` to `update`, it and its
-    neighbors ignore each other's trackers in that step. The worker still adds
-    :math:`g_t - g_{t-1}`, so the two sums above stay equal. See `dj.mix` for details of
+    must sum to 1. Negative weights are allowed only if gossip with :math:`W` can never
+    raise the variance across workers. `topology.is_stable` tells you whether this
+    holds.
+
+    A worker can skip the averaging of one step by passing `active=False` to `update`.
+    It and its neighbors then ignore each other's trackers. The worker still adds
+    :math:`g_t - g_{t-1}`, so the two sums above stay equal. If you pass `active`,
+    :math:`W` must be symmetric and have no negative weights.
+
+    `wire_dtype` is the dtype to which messages are rounded. See `dj.mix` for details of
     `wire_dtype` and `active`. In each step, a worker sends its tracker to at most
     `topology.max_degree` neighbors. The tracker has the size of the gradient. Each
     worker stores its tracker and its previous gradient, in at least float32.
@@ -215,11 +220,11 @@ def accelerated_tracking(
     :math:`\sum_i y_{k+1,i} = \sum_i \bar g_{k,i}`.
 
     `topology` must be static (one fixed graph), connected, and symmetric. Each row of
-    its mixing matrix must sum to 1. Negative weights are allowed only if
-    `topology.is_stable` is True, and you do not pass `active` to `update`. The matrix
-    must not have the eigenvalue -1, because gossip with such a matrix oscillates
-    forever. The optimizer's schedules, such as a learning-rate schedule, advance once
-    per phase.
+    its mixing matrix must sum to 1. Negative weights are allowed only if plain gossip
+    with this matrix can never raise the variance across workers. `topology.is_stable`
+    tells you whether this holds. The matrix must not have the eigenvalue -1, because
+    gossip with such a matrix oscillates forever. The optimizer's schedules, such as a
+    learning-rate schedule, advance once per phase.
 
     The argument `when` chooses the iterations in which the gossip rounds take place:
 
@@ -232,7 +237,8 @@ def accelerated_tracking(
     A worker that passes `active=False` to `update` averages neither its parameters nor
     its tracker in that call. With "phase_end", `active` therefore matters only in the
     last iteration of a phase. If all workers are always active, both values of `when`
-    give the same result up to rounding.
+    give the same result up to rounding. If you pass `active`, the mixing matrix must
+    have no negative weights.
 
     `wire_dtype` is the dtype to which messages are rounded. See `dj.mix` for details of
     `wire_dtype` and `active`. In each round, a worker sends its parameters and its

@@ -374,11 +374,11 @@ class Workers:
             the fields `params` and `opt_state`.
           params: The parameters of all workers, or the nnx model that the
             `nnx.Optimizer` updates. Leave it out if you pass a train state.
-          split: Whether to leave the returned model on all devices of `Workers.mesh`.
-            With True, the model is laid out as within one worker. Each device thus
-            holds a full copy, or its shard if a worker's model is split over several
-            devices. With False, each process gets the whole model on one of its
-            devices. The default is True if the mesh has axes of the type
+          split: Chooses the devices that hold the returned model. With False, each
+            process gets the whole model on one of its devices. With True, every device
+            of `Workers.mesh` gets a full copy, unless each worker splits its model over
+            several devices. In that case, every device gets only its shard. The default
+            is True if the mesh has axes of the type
             `jax.sharding.AxisType.Explicit`. The default is also True if the workers
             have inner axes (`Workers(inner=...)`), and all workers run in this process.
             In all other cases, the default is False.
