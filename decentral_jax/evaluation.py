@@ -45,13 +45,13 @@ def eval_params(
     If a mask excludes a leaf from the algorithm, that leaf is averaged directly from
     `params`.
 
-    If you mask an algorithm of your own that has `evaluation_params`, its state must
-    show which leaves are excluded. For this purpose, keep a tree with the structure of
-    the parameters, such as a momentum, at any depth of the state. Build this tree from
-    the parameters that `init` receives, in which `optax.MaskedNode` replaces the
-    excluded leaves. `eval_params` ignores the trees of optimizers that your algorithm
-    itself masks. If it finds no tree, it passes all leaves to `evaluation_params`, and
-    logs a warning if any of them changes.
+    If you mask an algorithm of your own that has `evaluation_params`, keep a tree with
+    the structure of the parameters, such as a momentum, at any depth of its state.
+    Build this tree from the parameters that `init` receives, so that `eval_params` can
+    tell which leaves the mask excludes. If your algorithm itself uses `optax.masked` or
+    `optax.partition`, keep the tree outside the states of these wrappers. Without such
+    a tree, `evaluation_params` also receives the excluded leaves, and may wrongly
+    change them.
 
     `eval_params` also averages leaves that the workers never exchange during training,
     such as a layer that each worker trains alone. It returns integer leaves unchanged.

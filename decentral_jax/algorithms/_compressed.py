@@ -418,12 +418,11 @@ def ef21(
     seed: int = 0,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
-    r"""EF21: workers share estimates of their gradients by compressed messages.
+    r"""EF21: each worker compresses its gradient minus the sum of its earlier messages.
 
-    Each worker keeps an estimate of its gradient, and sends the compressed difference
-    between the gradient and this estimate. All workers step along the mean of the
-    estimates. Worker :math:`i` has the gradient :math:`g_i` and the estimate
-    :math:`h_i`. Each step first updates the estimates:
+    A worker's messages add up to an estimate of its gradient, and all workers step
+    along the mean of these estimates. Worker :math:`i` has the gradient :math:`g_i` and
+    the estimate :math:`h_i`. Each step first updates the estimates:
     :math:`h_i \leftarrow h_i + C(g_i - h_i)`, where :math:`C` is the compressor. It
     then updates the model that all :math:`n` workers share:
     :math:`x \leftarrow x - \gamma \frac1n \sum_i h_i`, where :math:`\gamma` is the
@@ -609,12 +608,12 @@ def powersgd(
 
     For each weight matrix, the workers approximate their mean gradient by a product
     :math:`P Q^T`, where the matrices :math:`P` and :math:`Q` have only `rank` columns.
-    Each worker contributes only the projection of its own gradient onto the columns of
-    :math:`P`. The worker keeps the rest of that gradient as its residual, and adds it
-    to its next gradient. Vectors are sent uncompressed, and so are matrices for which
-    the approximation would save no bytes. The optimizer receives the approximate mean
-    gradient, so any momentum is applied after the averaging. See `dj.error_feedback`
-    and `dj.compression.low_rank`.
+    The workers compute :math:`P` and :math:`Q` together, with one all-reduce for each.
+    Each worker keeps the part of its own gradient that the approximation leaves out,
+    and adds this residual to its next gradient. Vectors are sent uncompressed, and so
+    are matrices for which the approximation would save no bytes. The optimizer receives
+    the approximate mean gradient, so any momentum is applied after the averaging. See
+    `dj.error_feedback` and `dj.compression.low_rank`.
 
     By default, the PowerSGD authors' own code uses Nesterov momentum: it adds the
     gradient to the momentum, and steps along the gradient plus this new momentum. In

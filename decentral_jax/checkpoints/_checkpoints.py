@@ -313,9 +313,9 @@ class Checkpoints:
             parameters it receives, for example by their names. `restore` calls it
             separately with each optimizer's parameters. You can omit `init` if you use
             nnx optimizers, or if `like` is a single train state with the field `tx`.
-          parts: A function that takes the state `like`, and returns two of its
-            subtrees: `(params, opt_state)` or `(model, optimizer)`. If `like` has
-            several trees, the function receives them as one tuple. An example is
+          parts: A function with one argument: the tree that you pass as `like`, or a
+            tuple of the trees if you pass several. It returns two subtrees of this
+            argument: `(params, opt_state)` or `(model, optimizer)`. An example is
             `lambda s: (s["weights"], s["opt"])`. With several optimizers, return a list
             of such pairs. The function must only select, not compute, because its input
             holds placeholders instead of arrays. With one optimizer, you can omit

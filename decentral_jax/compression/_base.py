@@ -50,7 +50,7 @@ class Exchange(Protocol):
         ...
 
     def rounded_mean(self, tree: Tree) -> tuple[Tree, Tree]:
-        """Returns the mean over all workers, and a correction for its rounding error.
+        """Averages over workers, and reports the error of rounding to half precision.
 
         The result is a pair `(mean, correction)` of trees with the shapes of `tree`.
         The mean of a floating-point array has the dtype of that array, so in a dtype
@@ -113,13 +113,15 @@ class Compressor(Protocol):
           The dtypes of `mean` must also match those of `leaves`, but the dtypes of
           `own` may be wider.
 
-          In half precision, rounding can make `mean` deviate from the average of `own`.
-          To avoid this deviation, average the arrays that you send with
-          `mean, correction = exchange.rounded_mean(arrays)` instead of
-          `exchange.mean(arrays)`. If these arrays are compressed, decompress both
-          results. This works only if decompression is a linear function of the arrays.
-          Then convert each array of `own` to float32, and add its `correction`. Error
-          feedback will make up for the rounding in a later exchange.
+          In half precision, `exchange.mean` rounds its result, so `mean` can deviate
+          from the average of `own`. If you send uncompressed arrays, or decompress with
+          a linear function, three steps let error feedback make up for this rounding:
+
+          1. Average the arrays that you send with `exchange.rounded_mean`, which
+             returns their average and a correction to add to them in step 3.
+          2. To get `mean`, decompress that average.
+          3. To get `own`, add the correction to the arrays that you sent, and
+             decompress the sum. Keep the sum and `own` in float32.
         """
         raise NotImplementedError
 

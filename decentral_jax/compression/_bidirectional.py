@@ -188,10 +188,8 @@ def bidirectional(codec: Codec, back: Codec | None = None) -> Bidirectional:
 
     Raises:
       ValueError: If `codec` is linear.
-      ValueError: If `codec` or `back` cannot compress each part of an update
-        separately. This rules out `cosine_top_k`, and `top_k` with `k` in place of
-        `ratio`. It also rules out any codec with `whole_model=True`, which compresses
-        all leaves as one vector.
+      ValueError: If `codec` or `back` is `cosine_top_k`, is `top_k` with `k` in place
+        of `ratio`, or has `whole_model=True`.
 
     References:
       Tang et al., "DoubleSqueeze: Parallel Stochastic Gradient Descent with Double-pass
