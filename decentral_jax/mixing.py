@@ -45,11 +45,10 @@ def worker_index(axis_name: AxisName = "workers") -> jax.Array:
         with the outermost axis first.
 
     Raises:
-      ValueError: If `axis_name` names several axes, and the workers that share a device
-        would not get consecutive indices. For example,
-        `dj.Workers({"hub": 3, "worker": 2})` on two devices puts the workers 0, 2, and
-        4 on one device. To avoid this error, pass `workers.axis_name`, and use a number
-        of devices that divides the size of the outermost axis.
+      ValueError: May be raised if `axis_name` names several axes. To avoid this error,
+        list the axes in the order in which you gave them to `dj.Workers`. Also use a
+        number of devices that divides the size of the outermost axis. For example, run
+        `dj.Workers({"hub": 3, "worker": 2})` on three devices, not on two.
 
     Example:
       >>> import decentral_jax as dj, jax

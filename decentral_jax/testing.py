@@ -63,17 +63,16 @@ def check_method(
         list with the bytes of each step of the pattern. An example is `[0, 0, 70]` for
         an all-reduce in every third step: each of 8 workers sends `2 * 7 / 8` times the
         model's 40 bytes. If the topology changes from round to round, the list must
-        cover all steps until the topology repeats. If no pattern repeats, pass a list
-        of length `steps`. With None, the bytes are not checked.
+        cover all steps until the topology repeats. If no pattern repeats, set `steps`,
+        and pass a list of that length. With None, the bytes are not checked.
       atol: Largest allowed difference between the parameters from `tx` and those from
         `rule`. To keep rounding errors small, let `rule` compute in float64.
       steps: Number of steps to compare, at least 2. The default is 26, or `2 * k + 2`
-        if the pattern of messages of `tx` takes `k > 26` steps to repeat. If no pattern
-        repeats, the same formula applies, but `k` counts the steps up to the last one
-        whose traffic is unlike that of every earlier step. The search for that step
-        covers the first 1,000 steps, and ignores who sends to whom. For example, if
-        compression begins after 100 steps of warm-up, `k` is 101, and the default is
-        204.
+        if the pattern of messages of `tx` takes `k > 26` steps to repeat. The default
+        can also exceed 26 if the messages change during the run. For example, it is 204
+        if compression begins after 100 steps of warm-up. The default can miss a change
+        that comes after the first 1,000 steps, or that affects only who sends to whom.
+        To check such a change, set `steps` yourself.
 
     Raises:
       AssertionError: If the results of `tx` and `rule` differ or are not finite, or if

@@ -382,14 +382,13 @@ class Peer:
         and `radius` of `Peer`, which compress and clip models during training, do not
         apply here. Models with NaN or infinity are left out.
 
-        To compute the mean, peers relay each other's models from neighbor to neighbor.
-        If a peer is ignored, or ends before or during `finish`, the other models travel
-        around it. All peers that stay connected, directly or through others, contribute
-        to the mean, and get the same result, bit for bit. Two neighbors count as
-        connected only if neither ignores the other. Groups of peers that are not
-        connected to each other can get different results. In rare cases, connected
-        peers can also miss a model or get different results: if lost connections come
-        back during this call, or if several peers of `Peer(join=...)` fail during it.
+        Ignored or failed peers can split the run into groups. A group consists of peers
+        that stay connected during this call, directly or through others. Two neighbors
+        count as connected only if neither ignores the other. All peers of a group get
+        the same result, bit for bit, and it includes all their finite models. Different
+        groups can get different results. In rare cases, peers of one group can also
+        miss a model or get different results: if lost connections come back during this
+        call, or if several peers of `Peer(join=...)` fail during it.
 
         If the mean lacks any model, a warning is logged. With `Peer(join=...)`, there
         is no warning about peers that left before this call.

@@ -39,10 +39,9 @@ class ReplayState(NamedTuple):
     # averaged with out-of-date models in the run that is replayed. Each leaf has the
     # shape [D, ...], where D is the number of stored models. If you passed a
     # `compressor` to `replay`, the buffer holds the approximate models that the
-    # neighbors reconstruct from this worker's messages. If you passed `outer`, this
-    # field is `(models, (z, opt_state))`, where `models` is that buffer. For each
-    # stored model, `z` holds the model from which the local steps began, and
-    # `opt_state` holds the outer optimizer's state.
+    # neighbors reconstruct from this worker's messages. If you passed `outer`, two more
+    # buffers record where each model's local steps began, and the outer optimizer's
+    # state at that time. The field is then `(models, (starts, outer_states))`.
     recent: optax.Params
     # State of the `optimizer` that you passed to `replay`. If you also passed `outer`
     # or `compressor`, this field is a dictionary, with that state under the key

@@ -62,13 +62,14 @@ class Trace:
       ends: Whether the peer finishes its current step in the round, `[K, n]`. Copying a
         neighbor's model instead of taking a step (see `joins`) also counts as
         finishing.
-      numbers: The peer's own version number for the model that it offers its neighbors
-        in its current step, `[K, n]`. It counts like `steps`, but never repeats a
-        number for a new model. A peer's steps can repeat after it copies the model of a
-        neighbor that is at a lower step. If `numbers` is None, `steps` takes its place.
+      numbers: A label for the model that the peer offers its neighbors, `[K, n]`. The
+        label is normally the peer's current step. However, the step can go back when
+        the peer copies a neighbor's model, for example after a restart. The labels keep
+        rising even then, so that no two models of a peer share a label. If `numbers` is
+        None, `steps` takes its place.
       used: Entry `[k, i, j]` says which model of peer `j` was used by peer `i` in round
-        `k`. The entry is that model's number, as in `numbers`, or -1 if no model of
-        peer `j` was used. The shape is `[K, n, n]`.
+        `k`. The entry is that model's label from `numbers`, or -1 if no model of peer
+        `j` was used. The shape is `[K, n, n]`.
       joins: Whether the peer copied a neighbor's model instead of taking a step, for
         example because it started late. The shape is `[K, n]`.
       catches_up: Whether a running peer that had fallen behind or been disconnected
@@ -79,10 +80,10 @@ class Trace:
       seconds: Time at which the peer finished its step, from `time.time()` or, with
         `dj.peers.simulate`, since the start of the simulation. The entry is NaN if the
         peer finished no step in the round. The shape is `[K, n]`.
-      peers: The random indices that the peers drew, if the trace comes from a real run
-        with `Peer(join=...)`. Otherwise, `peers` is None. Column `i` of the arrays
-        above describes the peer whose `Peer.index` was `peers[i]`. With `join`, a peer
-        that restarts draws a new index, and so counts as a new peer.
+      peers: Entry `i` is the `Peer.index` of the peer in column `i` of the arrays
+        above. This attribute is set only for a real run with `Peer(join=...)`, where
+        each peer identifies itself by a random index. A peer that restarts in such a
+        run gets a new index, and so a new column. For other traces, `peers` is None.
     """
 
     steps: np.ndarray

@@ -70,11 +70,11 @@ class PlannedStep:
       state: Bytes of optimizer state per worker. If you passed no optimizer to
         `dj.planning.plan`, this number assumes plain SGD.
       call: Python code that constructs the algorithm. In this code, the name
-        `optimizer` stands for your optimizer. With `different_data=True`, a plan can
-        have a row "1 entry in 16", which compresses with error feedback. If you pass no
-        `optimizer` to `dj.planning.plan`, use that row's code only with plain SGD. With
-        Adam, that code can settle at a model that does not minimize the overall loss.
-        If you pass Adam as `optimizer`, the row has other code, which suits Adam.
+        `optimizer` stands for your optimizer. Unless you train with plain SGD, pass
+        your optimizer to `dj.planning.plan`, because the right code can depend on it.
+        If you pass none, the code of the row named "1 entry in 16" suits only plain
+        SGD. With Adam, that code can settle at a model that does not minimize the
+        overall loss. That row appears only with `different_data=True`.
       loss: For `dj.send_less`, how far the final test loss exceeded that of an
         all-reduce in this library's experiments with small language models. A text such
         as "+0.5 to +2.8%" gives the smallest and the largest increase among the tasks

@@ -21,9 +21,8 @@ class AdaptiveMomentumState(NamedTuple):
     """State of `adaptive_momentum`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of exchanges so far
-    # Moving average of the extra updates that `dj.adaptive_momentum` computes to
-    # enlarge the workers' mean change. Equal on all workers. Shaped like the
-    # parameters, in at least float32.
+    # The momentum buffer, called `m` in the formula of `dj.adaptive_momentum`. Equal on
+    # all workers. Shaped like the parameters, in at least float32.
     momentum: optax.Updates
     # State of `dj.measure_agreement`, which measures how similar the workers' changes
     # are. It contains the state of the transformation that you pass to
@@ -40,7 +39,7 @@ def adaptive_momentum(
     num_exchanges: int | None = None,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Averages the workers' model changes, and adds an extra update if they differ.
+    r"""Averages the workers' model changes, and enlarges the mean the more they differ.
 
     A worker's change is the difference between its model before and after its local
     steps. Suppose that these steps use Adam or Muon. Roughly speaking, these optimizers

@@ -14,11 +14,10 @@ def tunix(store: Any, *, hooks: Any = None, **options: Any) -> Any:
     """Returns training hooks that make Tunix's `PeftTrainer` train as a site.
 
     If the model has LoRA adapters, the sites exchange only the adapters. Otherwise,
-    they exchange all parameters. After each step, the hooks set the site's own
-    parameters aside until the next step, which continues from them. In between, the
-    trainer holds the site's latest copy of the common model, for evaluations and
-    checkpoints. Tunix calls no hook at the end of the job's first step, though. A
-    checkpoint saved at that point holds the site's own parameters. ::
+    they exchange all parameters. Evaluations and checkpoints use the site's latest copy
+    of the common model, without the local steps taken since. The exception is a
+    checkpoint saved right after the job's first step, which holds the site's locally
+    trained parameters. Attach the hooks to your trainer like this::
 
         trainer.with_training_hooks(dj.sites.trainers.tunix("s3://b/run", period=100))
 
@@ -34,6 +33,9 @@ def tunix(store: Any, *, hooks: Any = None, **options: Any) -> Any:
 
 
 class _Hooks:
+    # The trainer's model holds the site's own parameters during a step, and the common
+    # model between steps, which is when Tunix evaluates and saves checkpoints.
+
     def __init__(self, store: Any, others: Any, options: dict[str, Any]):
         self._store = store
         self._others = others
