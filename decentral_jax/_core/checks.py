@@ -93,6 +93,8 @@ def check_interval(
         if isinstance(value, Tracer):
             return _as_wide_float(value)
         number = float(value)
+    except OverflowError:  # an integer beyond the range of floats
+        number = math.inf if value > 0 else -math.inf
     except (TypeError, ValueError):
         raise TypeError(
             f"{name} must be a number, got {value!r} of type {type(value).__name__}: "

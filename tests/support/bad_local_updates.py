@@ -255,6 +255,10 @@ ROWS |= {
         send_less(different_data="no"),
         "TypeError: different_data | 'no' | True or False",
     ),
+    "send_less with a ratio beyond floats": (
+        send_less(ratio=10**400),
+        "ValueError: ratio | got inf | a number in that range",
+    ),
     "send_less without an exchange": (
         updated(send_less(ratio=200, num_steps=10), {"workers": 4}),
         "ValueError: ratio=200 | 14 steps | num_steps=10 | at most 150",
