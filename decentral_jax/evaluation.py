@@ -63,6 +63,10 @@ def eval_params(
     not even sent, whereas a smaller one may be. `dj.communication_cost` always counts
     an equal leaf as sent, because that function cannot see the leaf's values.
 
+    With `dj.push_sum`, or with unequal `shares` in `dj.multi_level`, each worker
+    multiplies its model by its own weight before the comparison. Leaves that were equal
+    can then differ, and are sent and averaged like the others.
+
     If each worker has several devices, even equal leaves can be sent and averaged,
     which can introduce a rounding error. To avoid this error for frozen leaves, exclude
     them from the algorithm with `optax.masked` or `optax.partition`. This remedy works
