@@ -9,7 +9,7 @@ import math
 import numbers
 import operator
 from collections.abc import Mapping
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, cast
 
 import jax
 import jax.numpy as jnp
@@ -94,7 +94,7 @@ def check_interval(
             return _as_wide_float(value)
         number = float(value)
     except OverflowError:  # an integer beyond the range of floats
-        number = math.inf if value > 0 else -math.inf
+        number = math.inf if cast(int, value) > 0 else -math.inf
     except (TypeError, ValueError):
         raise TypeError(
             f"{name} must be a number, got {value!r} of type {type(value).__name__}: "
