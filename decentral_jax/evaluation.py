@@ -14,7 +14,12 @@ import optax
 from decentral_jax._core.checks import require_params
 from decentral_jax._core.nnx import check_merged, values
 from decentral_jax._core.numbers import PyTree, wide
-from decentral_jax._core.states import received_params, stands_for_leaves, told
+from decentral_jax._core.states import (
+    children_with_paths,
+    received_params,
+    stands_for_leaves,
+    told,
+)
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.equal_leaves import mean_of_different
 from decentral_jax._exchange.explicit import keeps_splits
@@ -275,8 +280,7 @@ def _leaves_like(model: PyTree, params: PyTree) -> list[Any]:
 
 def _children(node: PyTree) -> list[PyTree]:
     """Returns the children of a node; none for a leaf."""
-    children = jax.tree.leaves(node, is_leaf=lambda x: x is not node)
-    return [child for child in children if child is not node]
+    return [child for _, child in children_with_paths(node)]
 
 
 @keeps_splits

@@ -32,6 +32,12 @@ def told(state: Any, name: str) -> Any:
     return getattr(state, name) if hasattr(type(state), name) else DEFAULTS[name]
 
 
+def children_with_paths(node: PyTree) -> list[tuple[Any, PyTree]]:
+    """Returns the children of a node, each after its path; none for a leaf."""
+    pairs = jax.tree.leaves_with_path(node, is_leaf=lambda x: x is not node)
+    return [(path, child) for path, child in pairs if path]
+
+
 def covered(params: PyTree) -> PyTree:
     """Returns a tree of `Covered` with the structure of the parameters."""
     # A leaf tells `optax.tree_map_params` that this field holds no parameters.

@@ -10,6 +10,7 @@ import jax
 import numpy as np
 
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.states import children_with_paths
 from decentral_jax.transforms import AccumulationState
 
 
@@ -72,12 +73,12 @@ def _new_arrays(tree: PyTree, path: tuple[Any, ...] = ()) -> Iterator[str]:
 
     What `init` gives them suits an old state.
     """
-    for key, child in jax.tree.leaves_with_path(tree, is_leaf=lambda x: x is not tree):
+    for key, child in children_with_paths(tree):
         if _name(key) == "excess" and _is_accumulation(tree):
             # In nnx, the array is inside a variable.
             for rest, _ in jax.tree.leaves_with_path(child):
                 yield _name((*path, *key, *rest))
-        elif key:
+        else:
             yield from _new_arrays(child, (*path, *key))
 
 

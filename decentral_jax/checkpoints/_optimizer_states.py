@@ -13,7 +13,7 @@ import jax
 import optax
 
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._core.states import told
+from decentral_jax._core.states import children_with_paths, told
 from decentral_jax.transforms import DelayedNesterovState, ScaleByAmsgradState
 
 # The states of this library count rounds of the old workers, and must all start anew to
@@ -51,7 +51,7 @@ def single_states(opt_state: PyTree, params: PyTree) -> list[SingleState]:
         owner.may_continue &= not _needs_old_workers(node)
         for name in told(node, "schedules"):
             owner.scheduled += jax.tree.leaves(getattr(node, name))
-        for key, child in _children(node):
+        for key, child in children_with_paths(node):
             # The names of parameters say nothing about optimizers.
             name = "" if kind in of_params else jax.tree_util.keystr(key, simple=True)
             visit(child, name, owner)
@@ -81,14 +81,8 @@ def _needs_old_workers(node: Any) -> bool:
     return _has_model(node) or bool(told(node, "joint") or told(node, "constants"))
 
 
-def _children(node: Any) -> list[tuple[Any, Any]]:
-    """Returns the children of a node, each after its path; none for a leaf."""
-    pairs = jax.tree.leaves_with_path(node, is_leaf=lambda x: x is not node)
-    return [(path, child) for path, child in pairs if path]
-
-
 def _nodes(tree: PyTree) -> Iterator[Any]:
     """Yields a tree and all trees in it."""
     yield tree
-    for _, child in _children(tree):
+    for _, child in children_with_paths(tree):
         yield from _nodes(child)
