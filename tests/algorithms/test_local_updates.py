@@ -481,7 +481,7 @@ def test_half_precision_is_weighted_in_float32():
 
 def test_state_may_start_inside():
     """`shard_map(check_vma=True)` types a state from `init` inside as not varying."""
-    tx = dj.slowmo(optax.sgd(0.1, momentum=0.9), period=3)
+    tx = dj.slowmo(optax.sgd(0.1, momentum=0.9), period=4)
     expected = run(tx, dtype=jnp.float32)
     found = run(tx, layout="shard_map", dtype=jnp.float32)
     np.testing.assert_allclose(found, expected, atol=1e-6)

@@ -94,6 +94,6 @@ def test_a_wrong_model_reaches_the_last_mean_unless_all_neighbors_ignore_it(
     found = together(program, radius=0.01)[:3]
     if ignoring:
         np.testing.assert_allclose(found, [TARGETS[:3].mean(0)] * 3, atol=1e-6)
-        assert "Peer.ignored" in caplog.text
+        assert "are in their neighbors' Peer.ignored" in caplog.text
     else:
         assert np.min(found) > 200
