@@ -19,11 +19,16 @@ from decentral_jax._core.checks import (
     require_params,
 )
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
-from decentral_jax.algorithms._send_less_warnings import warn_of_limits
+from decentral_jax.algorithms._send_less_warnings import (
+    warn_of_limits,
+    warn_of_scaled_gradients,
+)
 from decentral_jax.transforms._adaptive_momentum import clip_agreement
+from decentral_jax.transforms._block_rule import Rule
 from decentral_jax.transforms._changed_period import (
     average_with_any_period,
     read_counters,
+    with_summed_steps,
 )
 from decentral_jax.transforms._guards import guarded
 from decentral_jax.transforms._local_optimizer import (
@@ -32,6 +37,7 @@ from decentral_jax.transforms._local_optimizer import (
     local_optimizer,
 )
 from decentral_jax.transforms._shortened_steps import ShortenedSteps
+from decentral_jax.transforms._turns import fitting_turns
 
 __all__ = ["send_less"]
 
@@ -49,6 +55,7 @@ def send_less(
     ratio: float,
     num_steps: int | None,
     different_data: bool = False,
+    streaming: bool = False,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
     r"""Sends about `ratio` times fewer bytes than ordinary data-parallel training.
@@ -160,6 +167,7 @@ def send_less(
         different classes, languages, or sources. Leave it False if each worker holds a
         random part of the same data set. With a `ratio` above 30, the option can also
         raise the loss, so compare a run with it and a run without it.
+      streaming: Whether fragments of the model take turns; see above.
       axis_name: Name of the JAX axis that runs over the workers, as in `jax.vmap`.
 
     Raises:
@@ -178,9 +186,10 @@ def send_less(
     check_bool("different_data", different_data)
     check_axis_name(axis_name)
     local = local_optimizer(optimizer, tracked=different_data)
+    if check_bool("streaming", streaming):
+        return _streaming(local, ratio, num_steps, different_data, axis_name)
     shortened = ShortenedSteps(local, warn_of_limits)
-    compressor = compression.bidirectional(CODEC, balance=True)
-    feedback = transforms.error_feedback(compressor, axis_name=axis_name)
+    feedback = transforms.error_feedback(_compressor(), axis_name=axis_name)
 
     def algorithm(
         period: int, scale: float | jax.Array, summed_steps: int | jax.Array
@@ -198,12 +207,8 @@ def send_less(
         parts = optax.identity(), shortened.by(scale), averaging
         if not different_data:
             return optax.chain(*parts)
-        strength = min(1.0, math.sqrt(FULL_CORRECTION / period))
-        correction = transforms.drift_correction(
-            compressor, period=period, strength=strength, axis_name=axis_name
-        )
-        correct = functools.partial(correction.update, _summed_steps=summed_steps)
-        return guarded(optax.chain(correction._replace(update=correct), *parts))
+        correction = _correction(period, summed_steps, axis_name)
+        return guarded(optax.chain(correction, *parts))
 
     def init_fn(params):
         period = _period(params, ratio, num_steps, different_data)
@@ -223,6 +228,75 @@ def send_less(
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
 
+def _streaming(
+    local: Optimizer,
+    ratio: float,
+    num_steps: int | None,
+    different_data: bool,
+    axis_name: AxisName,
+) -> Optimizer:
+    """Constructs `send_less` with `streaming=True`."""
+    shortened = ShortenedSteps(local, warn_of_scaled_gradients)
+
+    def algorithm(period: int, fragments: int, scale: float | jax.Array) -> Optimizer:
+        """Constructs the chain for one step; all arguments give the same state."""
+        exchange = transforms.stream_changes(
+            period=period, fragments=fragments, num_steps=num_steps, axis_name=axis_name
+        )
+
+        def exchange_shortened(updates, state, params, **extra_args):
+            is_linear = shortened.linear_leaves(params)
+            if any(is_linear):
+                extra_args["_shortening"] = [scale if x else 1.0 for x in is_linear]
+            return exchange.update(updates, state, params, **extra_args)
+
+        parts = shortened.by(scale), exchange._replace(update=exchange_shortened)
+        if not different_data:
+            return optax.chain(*parts)
+        correction = functools.partial(_correction, period, axis_name=axis_name)
+        return guarded(optax.chain(with_summed_steps(correction, period), *parts))
+
+    def init_fn(params):
+        period = _period(params, ratio, num_steps, different_data)
+        return algorithm(period, 1, 1.0).init(params)
+
+    def update_fn(updates, state, params=None, **extra_args):
+        period = _period(params, ratio, num_steps, different_data)
+        num_workers = WorkerAxis.bind(axis_name).size
+        leaves = jax.tree.leaves(params)
+        whole = sum(_entry_bits(x) * jnp.size(x) for x in leaves) / 8
+        # An all-reduce sends all entries twice: to be summed, and as their sum.
+        budget = 2 * whole / ratio / (2 if different_data else 1)
+        turns = fitting_turns(leaves, num_workers, budget, period)
+        # The outer step makes up for shorter steps, but only up to its largest gain.
+        agreement = transforms.diagnostics(state[-1])["agreement"]
+        scale = clip_agreement(agreement, min(num_workers, Rule().largest_gain))
+        return algorithm(*turns, scale).update(updates, state, params, **extra_args)
+
+    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def _compressor() -> compression.Compressor:
+    return compression.bidirectional(CODEC, balance=True)
+
+
+def _correction(
+    period: int, summed_steps: int | jax.Array, axis_name: AxisName
+) -> Optimizer:
+    """Constructs the correction for different data."""
+    strength = min(1.0, math.sqrt(FULL_CORRECTION / period))
+    correction = transforms.drift_correction(
+        _compressor(), period=period, strength=strength, axis_name=axis_name
+    )
+    correct = functools.partial(correction.update, _summed_steps=summed_steps)
+    return correction._replace(update=correct)
+
+
+def _entry_bits(leaf: jax.Array) -> int:
+    """Returns the bits of an entry in an all-reduce; those of float64 count as 32."""
+    return min(32, 8 * jnp.result_type(leaf).itemsize)
+
+
 def _outer_momentum(period: int) -> float:
     """Returns the momentum of the outer step for a period."""
     return 1 - min(period / HORIZON_STEPS, 1 / HORIZON_EXCHANGES)
@@ -236,11 +310,9 @@ def _period(
 ) -> int:
     """Returns the shortest period that saves enough bytes."""
     check_trees("params", require_params(params, "send_less"))
-    # The mean bits of an entry in an all-reduce. Double precision counts as single.
     leaves = jax.tree.leaves(params)
     sizes = [jnp.size(x) for x in leaves]
-    bits = [min(32, 8 * jnp.result_type(x).itemsize) for x in leaves]
-    entry_bits = statistics.fmean(bits, sizes) if any(sizes) else 32
+    entry_bits = statistics.fmean(map(_entry_bits, leaves), sizes) if any(sizes) else 32
     # Changes are widened before they are compressed, so magnitudes have 32 bits.
     sent_bits = CODEC.bits * (1 + 32 / CODEC.block)
     saving = entry_bits / sent_bits / (2 if different_data else 1)

@@ -19,6 +19,12 @@ TABLES = re.compile("embed|table|wte|expert", re.IGNORECASE)
 
 def warn_of_limits(response: ScaleResponse, params: optax.Params) -> None:
     """Logs a warning with a remedy for each such part."""
+    warn_of_scaled_gradients(response, params)
+    _warn_of_tables(response, params)
+
+
+def warn_of_scaled_gradients(response: ScaleResponse, params: optax.Params) -> None:
+    """Logs those of the warnings that also hold with `streaming=True`."""
     if any(map(operator.and_, response.adds_decay, response.reads_params)):
         logger.warning(
             "dj.send_less divides gradients by up to the number of workers before this "
@@ -34,6 +40,9 @@ def warn_of_limits(response: ScaleResponse, params: optax.Params) -> None:
             "threshold itself, clip first, as in "
             "optax.chain(optax.clip_by_global_norm(1.0), dj.send_less(...))."
         )
+
+
+def _warn_of_tables(response: ScaleResponse, params: optax.Params) -> None:
     pairs = zip(jax.tree.leaves_with_path(params), response.decays, strict=True)
     decayed = [path for (path, x), decays in pairs if decays and jnp.ndim(x) > 1]
     names = [jax.tree_util.keystr(x, simple=True, separator="/") for x in decayed]
@@ -42,6 +51,6 @@ def warn_of_limits(response: ScaleResponse, params: optax.Params) -> None:
             "the optimizer decays %s, so the outer momentum of dj.send_less will "
             "rescale any rows or experts in it that no batch uses. If there are such, "
             "exempt this array from the decay, with the argument mask of optax.adamw "
-            "or optax.add_decayed_weights.",
+            "or optax.add_decayed_weights, or pass streaming=True.",
             tables[0] + (f" (and {len(tables) - 1} more)" if tables[1:] else ""),
         )

@@ -36,6 +36,7 @@ from decentral_jax.transforms import (
     _robust_gossip,
     _sharded,
     _storm,
+    _streaming,
     _tracking,
 )
 from decentral_jax.transforms._accumulation import *
@@ -68,6 +69,7 @@ from decentral_jax.transforms._ringmaster import *
 from decentral_jax.transforms._robust_gossip import *
 from decentral_jax.transforms._sharded import *
 from decentral_jax.transforms._storm import *
+from decentral_jax.transforms._streaming import *
 from decentral_jax.transforms._tracking import *
 
 __all__: list[str] = []
@@ -101,6 +103,7 @@ __all__ += _ringmaster.__all__
 __all__ += _robust_gossip.__all__
 __all__ += _sharded.__all__
 __all__ += _storm.__all__
+__all__ += _streaming.__all__
 __all__ += _tracking.__all__
 
 suggest_names(__name__)

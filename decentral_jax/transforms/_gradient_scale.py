@@ -48,6 +48,8 @@ class ScaleResponse(NamedTuple):
     adds_decay: list[bool]
     # Whether the update reads the parameters for anything but such an added decay:
     reads_params: list[bool]
+    # Whether the update is proportional to the gradient, as that of SGD is:
+    is_linear: list[bool]
 
 
 class _Use(enum.Flag):
@@ -263,4 +265,5 @@ def scale_response(
         decays=[_Use.DECAY in x for x in uses],
         adds_decay=[_Use.ADDED in x for x in uses],
         reads_params=[bool(x & (_Use.SCALED | _Use.OTHER)) for x in uses],
+        is_linear=[update.degree == 1 for update in results[:num_leaves]],
     )

@@ -57,6 +57,10 @@ class ShortenedSteps:
 
         return optax.GradientTransformationExtraArgs(self.init, update_fn)
 
+    def linear_leaves(self, params: optax.Params) -> list[bool]:
+        """Returns which leaves' steps `by` shortens, once its `update` has run."""
+        return self._responses[jax.tree.structure(params)].is_linear
+
     def _response(
         self, updates: PyTree, state: PyTree, params: PyTree, /, **extra_args: Any
     ) -> ScaleResponse:

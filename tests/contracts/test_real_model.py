@@ -69,12 +69,18 @@ def with_send_less(recipe, **options):
     return in_one_job(dj.send_less(optimizer, num_steps=STEPS, **options))
 
 
+with_streaming = functools.partial(with_send_less, streaming=True)
 METHODS = {
     "all-reduce": lambda name: in_one_job(dj.all_reduce_sgd(real_model.recipe(name))),
     "send_less": functools.partial(with_send_less, ratio=30),
     "ratio 200": functools.partial(with_send_less, ratio=200),
     "different_data": functools.partial(with_send_less, ratio=30, different_data=True),
     "sites": on_sites,
+    "streaming": functools.partial(with_streaming, ratio=30),
+    "streaming 200": functools.partial(with_streaming, ratio=200),
+    "streaming, different_data": functools.partial(
+        with_streaming, ratio=30, different_data=True
+    ),
 }
 
 
@@ -85,6 +91,8 @@ def trained(method, recipe):
 
 def expected_failure(method, recipe, array):
     """Returns why the released rule misses a case, and whether it does so by far."""
+    if "streaming" in method:
+        return None
     is_idle = array in ("unused rows", "idle expert")
     if is_idle and method == "sites" and recipe != "sgd":
         return "the outer step of format 1 rescales whole arrays", True
