@@ -1,7 +1,8 @@
-"""The rule of sites on a slow link, simulated by workers that take equal steps.
+"""The rules of sites on a slow link, simulated by workers that take equal steps.
 
-A link is given as the number of steps that pass while the whole model is exchanged at
-two bits per parameter. The simulation leaves out the store's latency.
+A link is given as the number of steps that pass while eight sites with a `period`
+exchange the whole model: each uploads one change, and downloads seven. The simulation
+leaves out the store's latency.
 """
 
 from typing import Any, NamedTuple
@@ -15,6 +16,28 @@ from experiments.training.loop import AXIS
 
 # The share of the steps during an exchange that a site adds to its result.
 KEPT = 0.5
+# The number of fragments that sites choose for a model of 82 million parameters.
+FRAGMENTS = 6
+
+
+def streaming_steps(link: int, workers: int) -> float:
+    """Returns the steps that streaming sites need for the bytes of a whole model."""
+    others = (workers - 1) / workers
+    # A mean is a little longer than a change, because it has its agreement.
+    change, mean = 1.0, 1.03
+    upload = change + mean / workers
+    download = others * (change + mean)
+    return link / 8 * (upload + download)
+
+
+def streaming_of_sites(
+    link: int, workers: int, num_steps: int
+) -> optax.GradientTransformation:
+    """Exchanges as `dj.sites.Site` does without a period. It comes last in a chain."""
+    delay = max(1, round(streaming_steps(link, workers) / FRAGMENTS))
+    return dj.stream_changes(
+        period=FRAGMENTS * delay, fragments=FRAGMENTS, delay=delay, num_steps=num_steps
+    )
 
 
 class LinkState(NamedTuple):
@@ -29,7 +52,7 @@ class LinkState(NamedTuple):
 def exchange_of_sites(
     period: int, delay: int, num_steps: int
 ) -> optax.GradientTransformation:
-    """Exchanges as `dj.sites.Site` does, if each result takes `delay` steps to arrive.
+    """Exchanges as a `dj.sites.Site` with a period, if a result takes `delay` steps.
 
     It comes last in a chain. `delay` is from 1 to `period`. The last step also does
     what `Site.finish` does.

@@ -27,7 +27,7 @@ class Task(NamedTuple):
     measure: Literal["loss", "accuracy"] = "loss"
     different_data: bool = False
     pretraining: "Task | None" = None  # whose all-reduce yields the initial weights
-    held_out: bool = False  # whether the rule of send_less was fixed without it
+    held_out: bool = False  # whether the rule that it measures was fixed without it
     brief: bool = False  # whether it has one seed, and no other rates
 
 

@@ -13,13 +13,15 @@ from typing import NamedTuple
 import numpy as np
 import optax
 
+import decentral_jax as dj
 from experiments import report
-from experiments.quality.data import Folders
-from experiments.quality.links import exchange_of_sites
+from experiments.quality.data import VOCABULARY, Folders, texts
+from experiments.quality.links import exchange_of_sites, streaming_of_sites
 from experiments.quality.measuring import best_rate
 from experiments.quality.tasks import ALL_REDUCE, ALONE, TASKS, Method, Task, Variant
 from experiments.quality.training import trainer
 from experiments.training import optimizers
+from experiments.training.models import Transformer, WindowMLP
 from experiments.training.resuming import Memory
 
 COUNTS = (1, 2, 4, 8)
@@ -28,12 +30,36 @@ COUNTS = (1, 2, 4, 8)
 CLEAR_GAIN = 0.01
 
 _LANGUAGE = TASKS["language"]
+_SHORT_TEXTS = functools.partial(texts, ["dictionary"], 16)
 LONG_TASKS = {
     "language": _LANGUAGE,
     "language-sgd": _LANGUAGE._replace(
         optimizer=optimizers.momentum_sgd, rate=0.2, brief=True
     ),
+    "muon": _LANGUAGE._replace(
+        model=Transformer(VOCABULARY, width=32, layers=1, heads=2),
+        data=_SHORT_TEXTS,
+        optimizer=optimizers.muon,
+        held_out=True,
+        brief=True,
+    ),
+    "mlp": _LANGUAGE._replace(
+        model=WindowMLP(VOCABULARY),
+        data=_SHORT_TEXTS,
+        optimizer=optax.adam,
+        rate=0.005,
+        held_out=True,
+        brief=True,
+    ),
 }
+
+
+class Contender(NamedTuple):
+    """A method whose worth is measured."""
+
+    method: Method | Variant
+    workers: int = COUNTS[-1]
+    is_headline: bool = False  # whether it has several seeds, and runs on all tasks
 
 
 class Worths(NamedTuple):
@@ -44,24 +70,37 @@ class Worths(NamedTuple):
     losses: dict[str, np.ndarray]  # by the names of the methods; the first seeds
 
 
-def sites_on(link: int, num_steps: int) -> Variant:
-    """Returns sites as the manual advises: a round takes as long as two exchanges."""
+def sites_with_period(link: int, num_steps: int) -> Variant:
+    """Returns sites whose round takes as long as two exchanges, as is best for them."""
     exchange = exchange_of_sites(2 * link, link, num_steps)
-    return Variant(f"sites, link {link}", lambda tx: optax.chain(tx, exchange))
+    return Variant("sites", lambda tx: optax.chain(tx, exchange))
+
+
+def streaming_sites(link: int, workers: int, num_steps: int) -> Variant:
+    """Returns sites that pace themselves."""
+    exchange = streaming_of_sites(link, workers, num_steps)
+    return Variant("sites", lambda tx: optax.chain(tx, exchange))
+
+
+def streaming_job(ratio: int, num_steps: int) -> Variant:
+    """Returns `dj.send_less` with `streaming=True`."""
+    options = {"ratio": ratio, "num_steps": num_steps, "streaming": True}
+    return Variant("streaming", functools.partial(dj.send_less, **options))
 
 
 def measure(
     name: str,
     task: Task,
-    methods: Mapping[str, Method | Variant],
+    contenders: Mapping[str, Contender],
     folders: Folders,
     seeds: int,
     memory: Memory,
     announce: Callable[[str], None],
 ) -> Worths:
-    """Tunes the all-reduces, and runs the methods at the rate of the largest one.
+    """Tunes the all-reduces, and runs each contender at the rate for its workers.
 
-    Only the first method has several seeds, and a brief task has one.
+    More workers than in the largest all-reduce get its rate. A brief task has one seed,
+    and only the headline contenders.
     """
     data = task.data(folders, task.workers)
     seeds = 1 if task.brief else seeds
@@ -69,7 +108,10 @@ def measure(
     @functools.cache
     def trainer_of(label: str | int):
         if isinstance(label, str):
-            return trainer(task, methods[label], data)
+            method, workers, _ = contenders[label]
+            # Each worker keeps its batches, unless there are more than the task has.
+            own = data if workers <= task.workers else task.data(folders, workers)
+            return trainer(task._replace(workers=workers), method, own)
         if label == 1:
             return trainer(task, ALONE, data)
         return trainer(task._replace(workers=label), ALL_REDUCE, data)
@@ -90,10 +132,12 @@ def measure(
         rates.append(rate)
     tuned = list(zip(COUNTS, rates, strict=True))
     scale = np.array([[loss(*run, seed) for run in tuned] for seed in range(seeds)])
-    losses = {
-        label: np.array([loss(label, rate, k) for k in range(1 if number else seeds)])
-        for number, label in enumerate(methods)
-    }
+    losses = {}
+    for label, (_, workers, is_headline) in contenders.items():
+        if is_headline or not task.brief:
+            rate = dict(tuned).get(workers, rates[-1])
+            own_seeds = range(seeds if is_headline else 1)
+            losses[label] = np.array([loss(label, rate, seed) for seed in own_seeds])
     return Worths(rates, scale, losses)
 
 
@@ -147,12 +191,12 @@ def worths(results: Mapping[str, Worths]) -> report.Table:
         for label, losses in found.losses.items()
     ]
     return report.Table(
-        f"What {COUNTS[-1]} workers are worth, at the rate of their all-reduce",
+        "What the workers are worth, at the rate of their all-reduce",
         ("task", "method", "test loss", "worth"),
         rows,
         [
             "Cells with ± show the mean and standard deviation over seeds. The other "
-            "results are from one seed. A link is the number of steps that one "
-            "exchange takes."
+            f"results are from one seed. A run has {COUNTS[-1]} workers, unless its "
+            "row has another number."
         ],
     )

@@ -7,20 +7,23 @@ from experiments import report, settings
 from experiments.errors import UsageError, check_among
 from experiments.quality import worth
 from experiments.quality.data import Folders
-from experiments.quality.tasks import Method, Task, Variant
+from experiments.quality.tasks import Method, Task
 from experiments.training import resuming
 
 
 @dataclasses.dataclass
 class Worth(settings.RunOptions):
-    """Measures what eight workers on a slow link are worth; takes about an hour."""
+    """Measures what eight workers on a slow link are worth; takes about three hours."""
 
     dictionary_dir: Path = Path("/usr/share/dictd")
     """Folder with gcide.dict.dz, from Debian's package dict-gcide."""
     tasks: tuple[str, ...] = tuple(worth.LONG_TASKS)
     """Names of the tasks."""
     links: tuple[int, ...] = (50, 10, 250)
-    """Steps that an exchange of sites takes; only the first has several seeds."""
+    """Steps that an exchange of sites with a period takes. Only the first link has
+    several seeds, and runs on all tasks."""
+    workers: tuple[int, ...] = (4, 16)
+    """Other numbers of sites than eight, on the first link."""
     ratios: tuple[int, ...] = (30, 200)
     """Ratios of dj.send_less."""
     steps: int = 9600
@@ -32,7 +35,7 @@ class Worth(settings.RunOptions):
         """Raises UsageError if any option is out of range."""
         super().check()
         check_among("tasks", self.tasks, worth.LONG_TASKS)
-        settings.check_positive(self, "links", "ratios")
+        settings.check_positive(self, "links", "workers", "ratios")
         # A period of dj.send_less is less than a tenth of its ratio, or one step.
         fewest = max(2 * max(self.links), max(self.ratios) // 10)
         if self.steps < fewest:
@@ -41,11 +44,27 @@ class Worth(settings.RunOptions):
                 f"{fewest}, or faster links and lower ratios."
             )
 
-    def methods(self) -> dict[str, Method | Variant]:
+    def contenders(self) -> dict[str, worth.Contender]:
         """Returns the methods to compare, by their names."""
-        sites = [worth.sites_on(link, self.steps) for link in self.links]
-        ours = {f"send_less, ratio {x}": Method("send_less", x) for x in self.ratios}
-        return {variant.kind: variant for variant in sites} | ours
+        found, usual = {}, worth.COUNTS[-1]
+        for link in self.links:
+            is_first = link == self.links[0]
+            for name, method in {
+                "sites": worth.streaming_sites(link, usual, self.steps),
+                "sites with a period": worth.sites_with_period(link, self.steps),
+            }.items():
+                found[f"{name}, link {link}"] = worth.Contender(method, usual, is_first)
+        for workers in self.workers:
+            method = worth.streaming_sites(self.links[0], workers, self.steps)
+            name = f"{workers} sites, link {self.links[0]}"
+            found[name] = worth.Contender(method, workers)
+        for ratio in self.ratios:
+            for name, method in {
+                "streaming": worth.streaming_job(ratio, self.steps),
+                "send_less": Method("send_less", ratio),
+            }.items():
+                found[f"{name}, ratio {ratio}"] = worth.Contender(method)
+        return found
 
     def chosen(self) -> dict[str, Task]:
         """Returns the tasks to run, with their number of steps."""
@@ -58,14 +77,14 @@ def run(options: Worth, output: report.Output) -> None:
     tasks = options.chosen()
     # A missing or short text is found before any training.
     for task in tasks.values():
-        task.data(folders, task.workers).batches(0, task.steps)
+        task.data(folders, max(task.workers, *options.workers)).batches(0, task.steps)
     memory, found = resuming.memory(options), {}
     with output.progress.bar("worth", len(tasks)) as bar:
         for name, task in tasks.items():
             found[name] = worth.measure(
                 name,
                 task,
-                options.methods(),
+                options.contenders(),
                 folders,
                 options.seeds,
                 memory,

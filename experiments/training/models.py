@@ -268,6 +268,31 @@ class Transformer(nn.Module):
         return embed.attend(nn.LayerNorm()(x))
 
 
+class WindowMLP(nn.Module):
+    """Predicts each token from the embeddings of the last few, with two dense layers.
+
+    Attributes:
+      vocabulary: Number of different tokens.
+      window: Number of tokens that a prediction reads.
+      width: Dimension of the embedding.
+      hidden: Width of the hidden layer.
+    """
+
+    vocabulary: int
+    window: int = 6
+    width: int = 16
+    hidden: int = 160
+
+    @nn.compact
+    def __call__(self, tokens: jax.Array, train: bool = False) -> jax.Array:
+        """Maps integers `[batch, length]` to logits `[batch, length, vocabulary]`."""
+        x = nn.Embed(self.vocabulary, self.width)(tokens)
+        padded = jnp.pad(x, ((0, 0), (self.window - 1, 0), (0, 0)))
+        shifted = [padded[:, k : k + x.shape[1]] for k in range(self.window)]
+        hidden = nn.relu(nn.Dense(self.hidden)(jnp.concatenate(shifted, -1)))
+        return nn.Dense(self.vocabulary)(hidden)
+
+
 MODELS: dict[str, Callable[[int], nn.Module]] = {
     "logistic": LogisticRegression,
     "small_mlp": lambda num_classes: MLP((32,), num_classes),
