@@ -19,16 +19,12 @@ from decentral_jax._core.checks import (
     require_params,
 )
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
-from decentral_jax.algorithms._send_less_warnings import (
-    warn_of_limits,
-    warn_of_scaled_gradients,
-)
+from decentral_jax.algorithms._send_less_streaming import streamed
+from decentral_jax.algorithms._send_less_warnings import warn_of_limits
 from decentral_jax.transforms._adaptive_momentum import clip_agreement
-from decentral_jax.transforms._block_rule import Rule
 from decentral_jax.transforms._changed_period import (
     average_with_any_period,
     read_counters,
-    with_summed_steps,
 )
 from decentral_jax.transforms._guards import guarded
 from decentral_jax.transforms._local_optimizer import (
@@ -37,7 +33,7 @@ from decentral_jax.transforms._local_optimizer import (
     local_optimizer,
 )
 from decentral_jax.transforms._shortened_steps import ShortenedSteps
-from decentral_jax.transforms._turns import fitting_turns
+from decentral_jax.transforms._turns import entry_bits
 
 __all__ = ["send_less"]
 
@@ -126,6 +122,20 @@ def send_less(
     You can resume a run with another `ratio` or `num_steps`. It then continues as if it
     had always had the new values.
 
+    With `streaming=True`, the workers exchange one fragment of the model in each step,
+    while they compute the gradient. `dj.stream_changes` then replaces parts 2 and 3,
+    with a period and fragments that meet `ratio`; in a small model, some steps send
+    nothing. The factor of part 1 is :math:`s`, the agreement of `dj.diagnostics`,
+    clipped to :math:`[1 / \min(n, 5), 1]`. If :math:`s < 1`, and an array's update is
+    proportional to its gradient, as with SGD, its outer step undoes just that factor:
+
+    .. math::
+       m \leftarrow (1 - a) \, m + \frac aH \Bigl(\frac1s - 1\Bigr) d, \qquad
+       z \leftarrow z - d - \phi H m.
+
+    With `different_data=True`, the correction is still sent in one piece, once per
+    period. A checkpoint can be resumed only with the same value of `streaming`.
+
     Note these restrictions:
 
     - If `optimizer` adds weight decay to the gradient, as is usual with SGD, the decay
@@ -138,7 +148,8 @@ def send_less(
     - An entry that no worker changes keeps its value. But if weight decay changes
       unused rows of an array, the outer momentum rescales these rows, too. Exclude
       embedding tables from the decay, with the argument `mask` of `optax.adamw`. `init`
-      logs a warning if the name of a decayed array suggests a table or experts.
+      logs a warning if the name of a decayed array suggests a table or experts. With
+      `streaming=True`, this restriction does not apply.
     - An exchange can move an entry beyond a bound that `optimizer` keeps. Project the
       final model if it must keep the bound.
     - Some optimizers, such as Prodigy, assume that only their own updates move the
@@ -163,16 +174,19 @@ def send_less(
         momentum fades linearly to zero over about the last 240 steps or 20 exchanges,
         whichever is longer. If you train for more than `num_steps` steps, the momentum
         stays off. For a run of unknown length, pass None, and the momentum stays on.
+        With `streaming=True`, it fades over 320 steps or 10 periods.
       different_data: Whether the workers hold different kinds of data, such as
         different classes, languages, or sources. Leave it False if each worker holds a
         random part of the same data set. With a `ratio` above 30, the option can also
         raise the loss, so compare a run with it and a run without it.
-      streaming: Whether fragments of the model take turns; see above.
+      streaming: Whether fragments of the model take turns, as described above.
       axis_name: Name of the JAX axis that runs over the workers, as in `jax.vmap`.
 
     Raises:
       TypeError, ValueError: If an argument is invalid. The algorithm's `init` raises a
-        ValueError if `num_steps` is less than the period :math:`H`.
+        ValueError if `num_steps` is less than the period :math:`H`. With
+        `streaming=True`, the period depends on the number of workers, so the first
+        `update` raises it, unless `num_steps` exceeds the period.
 
     Example:
       >>> import decentral_jax as dj, optax
@@ -187,7 +201,15 @@ def send_less(
     check_axis_name(axis_name)
     local = local_optimizer(optimizer, tracked=different_data)
     if check_bool("streaming", streaming):
-        return _streaming(local, ratio, num_steps, different_data, axis_name)
+        corrected = functools.partial(_correction, axis_name=axis_name)
+        return streamed(
+            local,
+            corrected if different_data else None,
+            functools.partial(_period, num_steps=None, different_data=different_data),
+            ratio=ratio,
+            num_steps=num_steps,
+            axis_name=axis_name,
+        )
     shortened = ShortenedSteps(local, warn_of_limits)
     feedback = transforms.error_feedback(_compressor(), axis_name=axis_name)
 
@@ -228,54 +250,6 @@ def send_less(
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
 
-def _streaming(
-    local: Optimizer,
-    ratio: float,
-    num_steps: int | None,
-    different_data: bool,
-    axis_name: AxisName,
-) -> Optimizer:
-    """Constructs `send_less` with `streaming=True`."""
-    shortened = ShortenedSteps(local, warn_of_scaled_gradients)
-
-    def algorithm(period: int, fragments: int, scale: float | jax.Array) -> Optimizer:
-        """Constructs the chain for one step; all arguments give the same state."""
-        exchange = transforms.stream_changes(
-            period=period, fragments=fragments, num_steps=num_steps, axis_name=axis_name
-        )
-
-        def exchange_shortened(updates, state, params, **extra_args):
-            is_linear = shortened.linear_leaves(params)
-            if any(is_linear):
-                extra_args["_shortening"] = [scale if x else 1.0 for x in is_linear]
-            return exchange.update(updates, state, params, **extra_args)
-
-        parts = shortened.by(scale), exchange._replace(update=exchange_shortened)
-        if not different_data:
-            return optax.chain(*parts)
-        correction = functools.partial(_correction, period, axis_name=axis_name)
-        return guarded(optax.chain(with_summed_steps(correction, period), *parts))
-
-    def init_fn(params):
-        period = _period(params, ratio, num_steps, different_data)
-        return algorithm(period, 1, 1.0).init(params)
-
-    def update_fn(updates, state, params=None, **extra_args):
-        period = _period(params, ratio, num_steps, different_data)
-        num_workers = WorkerAxis.bind(axis_name).size
-        leaves = jax.tree.leaves(params)
-        whole = sum(_entry_bits(x) * jnp.size(x) for x in leaves) / 8
-        # An all-reduce sends all entries twice: to be summed, and as their sum.
-        budget = 2 * whole / ratio / (2 if different_data else 1)
-        turns = fitting_turns(leaves, num_workers, budget, period)
-        # The outer step makes up for shorter steps, but only up to its largest gain.
-        agreement = transforms.diagnostics(state[-1])["agreement"]
-        scale = clip_agreement(agreement, min(num_workers, Rule().largest_gain))
-        return algorithm(*turns, scale).update(updates, state, params, **extra_args)
-
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
-
-
 def _compressor() -> compression.Compressor:
     return compression.bidirectional(CODEC, balance=True)
 
@@ -290,11 +264,6 @@ def _correction(
     )
     correct = functools.partial(correction.update, _summed_steps=summed_steps)
     return correction._replace(update=correct)
-
-
-def _entry_bits(leaf: jax.Array) -> int:
-    """Returns the bits of an entry in an all-reduce; those of float64 count as 32."""
-    return min(32, 8 * jnp.result_type(leaf).itemsize)
 
 
 def _outer_momentum(period: int) -> float:
@@ -312,10 +281,10 @@ def _period(
     check_trees("params", require_params(params, "send_less"))
     leaves = jax.tree.leaves(params)
     sizes = [jnp.size(x) for x in leaves]
-    entry_bits = statistics.fmean(map(_entry_bits, leaves), sizes) if any(sizes) else 32
+    mean_bits = statistics.fmean(map(entry_bits, leaves), sizes) if any(sizes) else 32
     # Changes are widened before they are compressed, so magnitudes have 32 bits.
     sent_bits = CODEC.bits * (1 + 32 / CODEC.block)
-    saving = entry_bits / sent_bits / (2 if different_data else 1)
+    saving = mean_bits / sent_bits / (2 if different_data else 1)
     period = math.ceil(ratio / saving)
     if num_steps is not None and period > num_steps:
         raise ValueError(

@@ -188,7 +188,7 @@ def _squared_norm(tree: PyTree, dtype: jnp.dtype) -> jax.Array:
 
 
 def diagnostics(opt_state: optax.OptState) -> dict[str, jax.Array]:
-    """Returns the similarity of workers' changes, and how much compression holds back.
+    r"""Returns the similarity of workers' changes, and how much compression holds back.
 
     A worker's change is its model before the local steps of one period, minus its model
     after these steps. With `dj.send_less`, the two entries of the returned dict
@@ -206,15 +206,21 @@ def diagnostics(opt_state: optax.OptState) -> dict[str, jax.Array]:
       example, 2 means that the norm of a worker's unsent updates is about twice the
       norm of the worker's change.
 
+    With `streaming=True`, and with `dj.stream_changes`, both numbers are moving
+    averages. They start at 0, and each fragment in which a block moves enters with the
+    weight `1 / fragments`, so they need a few periods to settle. A fragment's agreement
+    is the mean :math:`\rho` of its blocks that move, which is at most 1. Inside
+    `dj.sharded`, an array that is not split counts once per device.
+
     Both numbers are 0 before the first exchange. For their formulas, see
     `dj.measure_agreement`. For their healthy ranges with `dj.send_less`, see the page
     :doc:`How to choose </choosing>`. `dj.diagnostics` sends nothing, so you can call it
     inside or outside a step.
 
     Args:
-      opt_state: State of `dj.send_less`, or another optimizer state that contains
-        exactly one `AgreementState`, the state of `dj.measure_agreement`. For an
-        `nnx.Optimizer`, pass its attribute `opt_state`.
+      opt_state: State of `dj.send_less` or `dj.stream_changes`, or another optimizer
+        state that contains exactly one `AgreementState`, the state of
+        `dj.measure_agreement`. For an `nnx.Optimizer`, pass its attribute `opt_state`.
 
     Raises:
       ValueError: If `opt_state` contains no `AgreementState`, or more than one.

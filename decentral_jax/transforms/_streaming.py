@@ -17,6 +17,8 @@ from decentral_jax._core.checks import (
 from decentral_jax._core.numbers import (
     advance,
     cast_like,
+    fitted,
+    is_narrow,
     starting_copy,
     wide_copy,
     wide_zeros,
@@ -27,11 +29,9 @@ from decentral_jax._exchange.inner import sum_over_parts
 from decentral_jax.transforms import _block_rule as rule
 from decentral_jax.transforms._agreement import AgreementState
 from decentral_jax.transforms._checked import checked
-from decentral_jax.transforms._turns import Turns
+from decentral_jax.transforms._turns import Fragment, Turns
 
 __all__ = ["StreamingState", "stream_changes"]
-
-Fragment = list[jax.Array]  # a result of `Turns.take`
 
 
 class StreamingState(NamedTuple):
@@ -62,26 +62,31 @@ def stream_changes(
     Chain it after any optimizer. `dj.send_less` with `streaming=True` does that, and
     chooses the arguments. Sites without a `period` follow the same rule.
 
-    The rule treats each *block* alone: a row of an array, or an equal part of at most
-    256 entries of a longer row. An array with rows of fewer than 16 entries counts as
-    one row. Let :math:`z` be a block of the common model, and :math:`x_i` that of
-    worker :math:`i` before the present step. Once per period of :math:`H` steps, each
-    worker sends its change :math:`q_i`, and keeps the error :math:`e_i`:
+    The rule treats each *block* alone. A block is a row, which runs along an array's
+    last axis. If rows have fewer than 16 entries, the whole array counts as one row. A
+    row of more than 256 entries is cut into the fewest equal blocks of at most 256, and
+    filled with zeros at its end.
+
+    The blocks are divided into `fragments` of about equal size, which take turns: one
+    is sent after every `period // fragments` steps. So each block is sent once per
+    period of :math:`H` steps. Let :math:`z` be a block of the common model, and
+    :math:`x_i` that of worker :math:`i` before the present step. Each worker sends its
+    change :math:`q_i`, and keeps the error :math:`e_i`:
 
     .. math::
        q_i = C(e_i + z - x_i), \qquad e_i \leftarrow e_i + z - x_i - q_i.
 
     :math:`C` is `dj.compression.block_quantize(2, keep_zeros=True)` with levels in
     bfloat16. One worker computes the block's mean change :math:`d` and its agreement
-    :math:`\rho`, and sends both to the others:
+    :math:`\rho`, rounds :math:`\rho` to bfloat16, and sends both to the others:
 
     .. math::
        d = C(\bar q), \qquad
        \rho = \frac{\|\bar q\|^2}{\frac1n \sum_i \|q_i\|^2}
        \text{, clipped to } [1/n, 1].
 
-    With the parts of :math:`d` that are orthogonal and parallel to :math:`z`, all
-    workers then take the outer step
+    Among its nonzero entries, :math:`d` is split into the parts that are orthogonal and
+    parallel to :math:`z`. All workers then take the outer step
 
     .. math::
        m \leftarrow (1 - a) \, m + \frac aH (g - 1) \, d_\perp, \qquad
@@ -89,14 +94,22 @@ def stream_changes(
 
     The gain is :math:`g = \min(1 / \rho, 5)`. If :math:`d_\parallel` shrinks the block,
     as weight decay does, :math:`\delta = \max(\rho, 1/3)`; else :math:`\delta = 1`.
-    The rate of the momentum is :math:`a = \min(H / 160, 1/5)`. If :math:`r` steps of
-    the run remain, its share is :math:`\phi = \min(1, a r / 2 H)`. After `delay` steps,
-    each worker continues from :math:`z`, plus :math:`(1 + 1/n) / 2` of these steps.
+    The rate of the momentum is :math:`a = \min(H / 160, 1/5)`. If :math:`r \ge 0` steps
+    of the run remain, including the present one, its share is
+    :math:`\phi = \min(1, a r / (2 H))`.
+
+    The messages do not depend on the present step, and can travel during it. After
+    `delay` steps, of which this is the first, each worker continues from :math:`z`,
+    plus :math:`(1 + 1/n) / 2` times its updates in these steps. It drops the rest.
 
     A block that only decays, such as an unused row of an embedding, has the agreement
-    1, and moves as in an all-reduce. An entry that no worker changes keeps its value.
+    1, so the outer step does not enlarge its change. An entry that no worker changes
+    keeps its value. Each worker stores :math:`z`, :math:`m`, and :math:`e_i` in at
+    least float32, and a copy of its parameters if `delay` is above 1.
+
     With `worker_weight` in `update`, all means are weighted, and :math:`\rho` is at
-    least the sum of the squared shares.
+    least the sum of the squared shares. The change of a worker with weight 0 is lost,
+    and may be NaN. If all weights are 0, all workers count equally.
 
     Args:
       period: :math:`H`, the steps from one exchange of a block to its next one.
@@ -106,6 +119,10 @@ def stream_changes(
         a longer delay serves to simulate sites.
       num_steps: Number of steps of the whole run. With None, :math:`\phi = 1`.
       axis_name: Name of the worker axis.
+
+    Raises:
+      TypeError, ValueError: If an argument is invalid, or if a run of `num_steps` steps
+        would end before every fragment has been exchanged.
 
     Example:
       >>> import decentral_jax as dj, optax
@@ -119,6 +136,12 @@ def stream_changes(
         num_steps = check_int("num_steps", num_steps, minimum=1)
     check_axis_name(axis_name)
     stride = _stride(period, fragments, delay)
+    if num_steps is not None and num_steps < period + delay:
+        raise ValueError(
+            f"num_steps must be at least period + delay = {period + delay}, got "
+            f"{num_steps}, or the last fragment would never arrive: pass a shorter "
+            "period, or train longer."
+        )
 
     def init_fn(params):
         zero = functools.partial(jnp.zeros, [], widest(params))
@@ -131,7 +154,7 @@ def stream_changes(
             measured=AgreementState(zero(), zero(), ()),
         )
 
-    # `dj.send_less` passes `_shortening`: one number per leaf, as in `outer_step`.
+    # `dj.send_less` passes `_shortening`: a factor, and which leaves it applies to.
     def update_fn(
         updates, state, params, *, worker_weight=None, _shortening=None, **extra_args
     ):
@@ -144,71 +167,72 @@ def stream_changes(
         steps_done = axis.unvmap(state.count)
         turn = (steps_done // stride - 1) % fragments
 
-        def take(tree):
-            return turns.take(jax.tree.leaves(tree), turn)
+        take = functools.partial(turns.take, turn=turn)
 
-        def put(tree, fragment):
-            leaves, structure = jax.tree.flatten(tree)
-            return structure.unflatten(turns.put(leaves, turn, fragment))
+        def begin(common):
+            return (starting_copy(common, params, state.count, axis_name),)
 
-        def begin(updates, state):
-            common = starting_copy(state.common, params, state.count, axis_name)
-            return updates, state._replace(common=common)
-
-        def send(updates, state):
+        def send(state):
+            own, _ = take(params)
+            common, with_common = take(state.common)
+            momentum, with_momentum = take(state.momentum)
+            residual, with_residual = take(state.residual)
             # The local steps have begun at the common model in the parameters' dtype.
-            start = take(_rounded_like(state.common, params))
-            changes = optax.tree.sub(start, take(params))
-            means, agreements, residual, measured = _exchange(
-                changes, take(state.residual), worker_weight, axis, widest(params)
+            start = common
+            if is_narrow(params):
+                start, _ = take(_rounded_like(state.common, params))
+            changes = optax.tree.sub(start, own)
+            means, agreements, residual, norms = _exchange(
+                changes, residual, worker_weight, axis, widest(params)
             )
-            measured = optax.incremental_update(measured, state.measured, 1 / fragments)
             remaining = math.inf
             if num_steps is not None:
                 remaining = float(num_steps) - steps_done.astype(float)
 
-            def step(*arrays, shortening):
-                times = {"steps": period, "remaining": remaining}
-                return rule.outer_step(
-                    *arrays, rule.Rule(), **times, shortening=shortening
-                )
-
+            step = functools.partial(
+                rule.outer_step, rule=rule.Rule(), steps=period, remaining=remaining
+            )
             factors = [None] * len(means)
             if _shortening is not None:
-                pairs = zip(_shortening, jax.tree.leaves(state.common), strict=True)
-                whole = [jnp.full_like(leaf, factor) for factor, leaf in pairs]
-                # Padding has the factor 0, and no change.
-                factors = [jnp.where(x[:, :1] > 0, x[:, :1], 1) for x in take(whole)]
-            fragment = take(state.common), take(state.momentum), means, agreements
-            results = [
-                step(*arrays, shortening=factor)
-                for *arrays, factor in zip(*fragment, factors, strict=True)
-            ]
-            return updates, state._replace(
-                common=put(state.common, [common for common, _ in results]),
-                momentum=put(state.momentum, [momentum for _, momentum in results]),
-                residual=put(state.residual, residual),
-                sent=put(state.sent, take(params)) if delay > 1 else (),
-                measured=measured,
+                factor, is_shortened = _shortening
+                pairs = zip(turns.marked(is_shortened, turn), means, strict=True)
+                factors = [jnp.where(x, fitted(factor, like), 1) for x, like in pairs]
+            fragment = zip(common, momentum, means, agreements, factors, strict=True)
+            results = [step(z, m, d, rho, shortening=s) for z, m, d, rho, s in fragment]
+            new = state._replace(
+                common=with_common([blocks for blocks, _ in results]),
+                momentum=with_momentum([blocks for _, blocks in results]),
+                residual=with_residual(residual),
+                measured=_measured(state.measured, means, agreements, norms, fragments),
             )
-
-        def arrive(updates, state):
-            own, progress = take(params), take(updates)
             if delay > 1:
-                earlier = optax.tree.sub(own, take(state.sent))
-                progress = optax.tree.add(progress, earlier)
-            jump = optax.tree.sub(take(state.common), own)
+                _, with_sent = take(state.sent)
+                new = new._replace(sent=with_sent(own))
+            return (new,)
+
+        def arrive(updates):
+            own, _ = take(params)
+            common, _ = take(state.common)
+            step, with_step = take(updates)
+            progress = step
+            if delay > 1:
+                sent, _ = take(state.sent)
+                progress = optax.tree.add(step, optax.tree.sub(own, sent))
+            jump = optax.tree.sub(common, own)
             new = optax.tree.add_scale(jump, rule.kept_share(axis.size), progress)
             # The first stride has exchanged nothing, and keeps all its steps.
-            new = optax.tree.where(steps_done >= stride, new, take(updates))
-            return put(updates, new), state
+            new = optax.tree.where(steps_done >= stride, new, step)
+            return (with_step(new),)
 
         count = advance(state.count, period)
-        given = optax.tree.cast_like(updates, params), state
         # Only the first step of a period asks whether it is the first of the run.
-        given = axis.switch_in_turn(period, [(1, begin)], count, *given)
-        actions = [(1, send), (delay, arrive)]
-        updates, state = axis.switch_in_turn(stride, actions, count, *given)
+        (common,) = axis.switch_in_turn(period, [(1, begin)], count, state.common)
+        state = state._replace(common=common)
+        # A conditional waits for all its operands. Those that lead to a message have no
+        # updates, so that the message can travel while the gradient is computed.
+        (state,) = axis.switch_in_turn(stride, [(1, send)], count, state)
+        updates = optax.tree.cast_like(updates, params)
+        (updates,) = axis.switch_in_turn(stride, [(delay, arrive)], count, updates)
         return updates, state._replace(count=count)
 
     return checked("stream_changes", init_fn, update_fn, like="common", weighted=True)
@@ -247,9 +271,10 @@ def _exchange(
     weight: jax.Array | None,
     axis: WorkerAxis,
     dtype: jnp.dtype,
-) -> tuple[Fragment, Fragment, Fragment, AgreementState]:
-    """Returns the mean change, its agreement, the next residual, and the diagnostics.
+) -> tuple[Fragment, Fragment, Fragment, jax.Array]:
+    """Returns the mean change, its agreement, the next residual, and two norms.
 
+    These are the workers' mean squared norms of that residual and of their changes.
     Worker `k` merges part `k` of each array, and sends the result to all workers.
     """
     n = axis.size
@@ -268,7 +293,7 @@ def _exchange(
     weights = None if weight is None else jnp.full(n, weight, dtype)
     messages, weights = axis.all_to_all((messages, weights))
     shares = jnp.full(n, 1 / n, dtype)
-    if weights is not None:
+    if weight is not None and weights is not None:
         shares = jnp.where(weights.any(), weights / weights.sum(), shares)
         # A change without weight is lost, and may be NaN.
         left = optax.tree.where((weight > 0) | ~weights.any(), left, residuals)
@@ -280,7 +305,7 @@ def _exchange(
     agreements = joined([agreement for _, agreement in merged])
     agreements = optax.tree.cast_like(agreements, means)
     norms = jnp.where(shares[:, None] > 0, shares[:, None] * norms, 0).sum(0)
-    return means, agreements, left, _diagnostics(means, agreements, norms)
+    return means, agreements, left, norms
 
 
 def _merged(changes: jax.Array, shares: jax.Array) -> tuple[rule.Message, jax.Array]:
@@ -297,13 +322,19 @@ def _total(arrays: Any, dtype: jnp.dtype) -> jax.Array:
     return sum((jnp.sum(x).astype(dtype) for x in arrays), jnp.zeros([], dtype))
 
 
-def _diagnostics(
-    means: Fragment, agreements: Fragment, norms: jax.Array
+def _measured(
+    old: AgreementState,
+    means: Fragment,
+    agreements: Fragment,
+    norms: jax.Array,
+    fragments: int,
 ) -> AgreementState:
-    """Returns the mean agreement of the blocks that move, and the relative residual."""
+    """Returns the diagnostics after a fragment; as they were if no block has moved."""
     moves = [jnp.any(x != 0, 1, keepdims=True) for x in means]
     of_moving = map(jnp.where, moves, agreements, [0] * len(moves))
     sums = jnp.stack([_total(of_moving, norms.dtype), _total(moves, norms.dtype)])
     agreement, count, residual, change = sum_over_parts(jnp.concatenate([sums, norms]))
     relative = jnp.sqrt(residual / jnp.where(change == 0, jnp.inf, change))
-    return AgreementState(agreement / jnp.maximum(count, 1), relative, ())
+    new = AgreementState(agreement / jnp.maximum(count, 1), relative, ())
+    averages = optax.incremental_update(new, old, 1 / fragments)
+    return jax.tree.map(functools.partial(jnp.where, count > 0), averages, old)

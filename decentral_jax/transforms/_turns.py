@@ -2,7 +2,7 @@
 
 import collections
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import jax
@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from decentral_jax._core.numbers import widened
+from decentral_jax._core.numbers import PyTree, widened
 from decentral_jax.transforms._block_rule import Blocks, message_bytes
 
 # A leaf with fewer blocks per fragment is joined with others before it is divided.
@@ -18,11 +18,13 @@ FEWEST_BLOCKS = 16
 # The factor by which the padding of many fragments may lengthen the period.
 PADDING_ALLOWED = 1.25
 
+Fragment = list[jax.Array]  # see `Turns`
+
 
 class _Unit(NamedTuple):
     """Leaves whose blocks are divided into fragments together."""
 
-    leaves: list[int]
+    leaves: tuple[int, ...]
     count: int  # of all their blocks
     each: int  # blocks per fragment; the last fragments may have fewer, or none
 
@@ -51,10 +53,18 @@ class Turns:
 
         def unit(numbers: list[int]) -> _Unit:
             count = sum(self._blocks[i].count for i in numbers)
-            return _Unit(numbers, count, math.ceil(count / fragments))
+            return _Unit(tuple(numbers), count, math.ceil(count / fragments))
 
         self._lengths = [length for length, _ in members]
         self._groups = [[unit(x) for x in units.values()] for units in members.values()]
+
+    @property
+    def is_mostly_padding(self) -> bool:
+        """Whether a fragment has more entries that fill it than entries of blocks."""
+        n = self._num_workers
+        counts = [sum(x.each for x in units) for units in self._groups]
+        pairs = zip(counts, self._lengths, strict=True)
+        return sum((-count % n - count) * length for count, length in pairs) > 0
 
     @property
     def nbytes(self) -> int:
@@ -67,38 +77,52 @@ class Turns:
             for is_mean in (False, True)
         )
 
-    def take(self, leaves: Sequence[jax.Array], turn: jax.Array) -> list[jax.Array]:
-        """Returns a fragment, in at least float32."""
+    def take(
+        self, tree: PyTree, turn: jax.Array
+    ) -> tuple[Fragment, Callable[[Fragment], PyTree]]:
+        """Returns a fragment in at least float32, and a function that replaces it.
+
+        That function returns the tree with another fragment, cast to the tree's dtypes.
+        """
+        leaves, structure = jax.tree.flatten(tree)
+        wholes = {x: self._joined(leaves, x) for units in self._groups for x in units}
 
         def of_unit(unit: _Unit) -> jax.Array:
             start, is_inside = _window(unit, turn)
-            whole = self._joined(leaves, unit)
-            blocks = lax.dynamic_slice_in_dim(whole, start, unit.each)
+            blocks = lax.dynamic_slice_in_dim(wholes[unit], start, unit.each)
             return jnp.where(is_inside, blocks.astype(widened(blocks.dtype)), 0)
 
-        arrays = [jnp.concatenate([*map(of_unit, units)]) for units in self._groups]
-        return [jnp.pad(x, ((0, -len(x) % self._num_workers), (0, 0))) for x in arrays]
+        def replace(fragment: Fragment) -> PyTree:
+            results = list(leaves)
+            for units, array in zip(self._groups, fragment, strict=True):
+                *parts, _ = jnp.split(array, np.cumsum([unit.each for unit in units]))
+                for unit, new in zip(units, parts, strict=True):
+                    whole = _replaced(wholes[unit], unit, turn, new)
+                    ends = np.cumsum([self._blocks[i].count for i in unit.leaves])
+                    arrays = jnp.split(whole, ends[:-1])
+                    for i, x in zip(unit.leaves, arrays, strict=True):
+                        results[i] = _as_leaf(x, self._blocks[i], leaves[i])
+            return structure.unflatten(results)
 
-    def put(
-        self,
-        leaves: Sequence[jax.Array],
-        turn: jax.Array,
-        fragment: Sequence[jax.Array],
-    ) -> list[jax.Array]:
-        """Returns the leaves with another fragment, cast to their dtypes."""
-        results = list(leaves)
-        for units, array in zip(self._groups, fragment, strict=True):
-            *parts, _ = jnp.split(array, np.cumsum([unit.each for unit in units]))
-            for unit, new in zip(units, parts, strict=True):
-                start, is_inside = _window(unit, turn)
-                whole = self._joined(leaves, unit)
-                old = lax.dynamic_slice_in_dim(whole, start, unit.each)
-                new = jnp.where(is_inside, new.astype(old.dtype), old)
-                whole = lax.dynamic_update_slice_in_dim(whole, new, start, 0)
-                ends = np.cumsum([self._blocks[i].count for i in unit.leaves])
-                for i, x in zip(unit.leaves, jnp.split(whole, ends[:-1]), strict=True):
-                    results[i] = _as_leaf(x, self._blocks[i], leaves[i])
-        return results
+        return [self._padded([*map(of_unit, x)]) for x in self._groups], replace
+
+    def marked(self, marks: Sequence[bool], turn: jax.Array) -> list[jax.Array]:
+        """Returns which blocks of a fragment are in marked leaves, `[blocks, 1]`."""
+
+        def of_unit(unit: _Unit) -> jax.Array:
+            own = [marks[i] for i in unit.leaves]
+            if len(set(own)) == 1:
+                return jnp.full((unit.each, 1), own[0])
+            whole = np.repeat(own, [self._blocks[i].count for i in unit.leaves])
+            start, _ = _window(unit, turn)
+            return lax.dynamic_slice_in_dim(whole[:, None], start, unit.each)
+
+        return [self._padded([*map(of_unit, units)]) for units in self._groups]
+
+    def _padded(self, parts: list[jax.Array]) -> jax.Array:
+        """Joins blocks, and fills them to a multiple of the number of workers."""
+        blocks = jnp.concatenate(parts)
+        return jnp.pad(blocks, ((0, -len(blocks) % self._num_workers), (0, 0)))
 
     def _joined(self, leaves: Sequence[jax.Array], unit: _Unit) -> jax.Array:
         """Returns all blocks of a unit; in half precision if all leaves have that."""
@@ -106,6 +130,11 @@ class Turns:
         if len({x.dtype for x in arrays}) > 1:
             arrays = [x.astype(widened(x.dtype)) for x in arrays]
         return jnp.concatenate(arrays)
+
+
+def entry_bits(leaf: jax.Array) -> int:
+    """Returns the bits of an entry in an all-reduce; those of float64 count as 32."""
+    return min(32, 8 * jnp.result_type(leaf).itemsize)
 
 
 def fitting_turns(
@@ -121,7 +150,7 @@ def fitting_turns(
         return Turns(leaves, fragments, num_workers).nbytes
 
     shortest = math.ceil(nbytes(1) / budget) if budget else 1
-    if shortest > 2 * least_period:
+    if shortest > 2 * least_period and Turns(leaves, 1, num_workers).is_mostly_padding:
         return least_period, 1
     shortest = max(shortest, least_period)
     longest = math.floor(PADDING_ALLOWED * shortest)
@@ -141,6 +170,16 @@ def _window(unit: _Unit, turn: jax.Array) -> tuple[jax.Array, jax.Array]:
     first = turn * unit.each
     start = jnp.minimum(first, unit.count - unit.each)
     return start, start + jnp.arange(unit.each, dtype=turn.dtype)[:, None] >= first
+
+
+def _replaced(
+    whole: jax.Array, unit: _Unit, turn: jax.Array, new: jax.Array
+) -> jax.Array:
+    """Returns all blocks of a unit, with new ones for a fragment."""
+    start, is_inside = _window(unit, turn)
+    old = lax.dynamic_slice_in_dim(whole, start, unit.each)
+    new = jnp.where(is_inside, new.astype(old.dtype), old)
+    return lax.dynamic_update_slice_in_dim(whole, new, start, 0)
 
 
 def _as_blocks(leaf: jax.Array, blocks: Blocks) -> jax.Array:
