@@ -282,6 +282,7 @@ BY_NAME = {
     "slowmo": partial(dj.slowmo, period=2),
     "diloco": partial(dj.diloco, period=2),
     "send_less": partial(dj.send_less, ratio=30, num_steps=100),
+    "streaming": partial(dj.send_less, ratio=30, num_steps=100, streaming=True),
     "sgp": partial(dj.sgp, topology=RING),
 }
 BY_NAME_ROWS = {
@@ -325,6 +326,7 @@ COMPARED = {
     "local_tracking": dj.local_tracking(RING, period=2),
     "proximal_term": dj.proximal_term(0.5, period=2),
     "storm": dj.storm(0.5),
+    "stream_changes": dj.stream_changes(period=2, fragments=2),
 }
 ALGORITHMS = {
     "rounds 0": (

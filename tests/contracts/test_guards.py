@@ -50,7 +50,9 @@ def test_the_state_stays_finite_and_the_guard_counts(name):
         assert (counts == counts[3]).all()
 
 
-@pytest.mark.parametrize("name", ["dsgt", "send_less_different_data"])
+@pytest.mark.parametrize(
+    "name", ["dsgt", "send_less_different_data", "send_less_streaming_different_data"]
+)
 def test_zero_nans_is_a_guard_and_without_one_nan_shows(name):
     sgd = optax.sgd(0.05)
     assert np.isfinite(

@@ -61,6 +61,11 @@ def label(algorithm):
         for name, value in algorithm.arguments.items()
         if name in ("order", "when", "delay") and value != defaults[name].default
     ]
+    options += [
+        f"{name}=True"
+        for name in ("streaming", "different_data")
+        if algorithm.arguments.get(name)
+    ]
     return algorithm.build.__name__ + (f"({', '.join(options)})" if options else "")
 
 

@@ -234,6 +234,11 @@ def send_less(**changed):
     return partial(dj.send_less, 0.1, **{"ratio": 30, "num_steps": 100, **changed})
 
 
+def streaming(**changed):
+    """Returns a call that builds `stream_changes` with some arguments replaced."""
+    return partial(dj.stream_changes, **{"period": 6, "fragments": 2, **changed})
+
+
 def given(tx, **extra_args):
     """Returns a call that traces `update` with extra arguments."""
     x = jax.ShapeDtypeStruct((4, 3), jnp.float32)
@@ -270,6 +275,44 @@ ROWS |= {
     "send_less with weights of different data": (
         given(send_less(different_data=True)(), worker_weight=2.0),
         "ValueError: worker_weight | drift_correction",
+    ),
+    "send_less, streaming a word": (
+        send_less(streaming="no"),
+        "TypeError: streaming | 'no' | True or False",
+    ),
+    "send_less, streaming without params": (
+        updated(send_less(streaming=True), {"workers": 4}, params=False),
+        "ValueError: send_less needs params | None | update",
+    ),
+    "send_less, streaming for one step": (
+        updated(send_less(streaming=True, num_steps=1), {"workers": 4}),
+        "ValueError: ratio=30 | num_steps=1 | model: train longer",
+    ),
+    "send_less, streaming with weights of different data": (
+        given(send_less(streaming=True, different_data=True)(), worker_weight=2.0),
+        "ValueError: worker_weight | drift_correction",
+    ),
+    "streaming, period 0": (streaming(period=0), "ValueError: period | 0"),
+    "streaming, no fragments": (streaming(fragments=0), "ValueError: fragments | 0"),
+    "streaming, uneven turns": (
+        streaming(fragments=4),
+        "ValueError: fragments | period=6 | got 4 | period=8",
+    ),
+    "streaming, delay 0": (streaming(delay=0), "ValueError: delay | 0 | >= 1"),
+    "streaming, delay 4": (streaming(delay=4), "ValueError: delay | = 3 | got 4"),
+    "streaming, 1e4 steps": (streaming(num_steps=1e4), "TypeError: num_steps | 10000"),
+    "streaming, too few steps": (
+        streaming(delay=2, num_steps=7),
+        "ValueError: num_steps | = 8 | got 7 | shorter period",
+    ),
+    "streaming's axis": (streaming(axis_name=["a"]), "TypeError: axis_name | 'a'"),
+    "streaming with missing workers": (
+        given(streaming()(), active=True),
+        "ValueError: active | stream_changes",
+    ),
+    "streaming with a negative weight": (
+        given(streaming()(), worker_weight=-1.0),
+        "ValueError: worker_weight | -1.0",
     ),
     "adaptive momentum 1": (
         lambda: dj.adaptive_momentum(MEAN, momentum=1.0),
@@ -314,6 +357,7 @@ TRANSFORMATIONS = {
     "multi_level": (dj.multi_level(RING, tau=2, q=3), HUBS),
     "push_sum": (dj.push_sum(RING), {"workers": 4}),
     "quasi_global_momentum": (dj.quasi_global_momentum(0.1, RING), {"workers": 4}),
+    "stream_changes": (streaming()(), {"workers": 4}),
 }
 for name, (tx, shape) in TRANSFORMATIONS.items():
     ROWS |= {

@@ -15,6 +15,7 @@ import optax
 from hypothesis import strategies as st
 
 import decentral_jax as dj
+from decentral_jax.transforms._turns import fitting_turns
 from tests.reference import (
     asynchronous,
     averaging,
@@ -22,10 +23,12 @@ from tests.reference import (
     gossip,
     local_updates,
     send_less,
+    streaming,
     tracking,
 )
 from tests.support import registry
 from tests.support.dense_compressors import dense
+from tests.support.streaming_runs import fragments_of
 
 C = dj.compression
 # Injectable numbers are exactly representable in bfloat16.
@@ -298,6 +301,21 @@ def _send_less(g, x, s, ratio, num_steps, different_data, momentum):
     ).params
 
 
+def _streaming(g, x, s, ratio, num_steps, different_data, momentum):
+    """The period and the fragments are those that the library chooses."""
+    leaves = [np.zeros(shape) for shape in s.shapes]
+    halves = 2 if different_data else 1
+    budget, least = 8 * x.size / ratio / halves, math.ceil(ratio * halves / 15.06)
+    period, fragments = fitting_turns(leaves, s.n, budget, least)
+    return streaming.stream_changes(
+        *(g, x, s.n, RATE, STEPS, fragments_of(s.shapes, fragments), period),
+        num_steps=num_steps,
+        momentum=momentum or 0.0,
+        is_shortened=True,
+        corrected_leaves=s.sizes if different_data else None,
+    ).params
+
+
 def _shares(s):
     table = np.random.default_rng(s.seed).uniform(0.5, 1.5, (s.hubs, s.n // s.hubs))
     return table / table.sum()
@@ -476,6 +494,17 @@ ALGORITHMS = {
         _send_less,
         has_choices=True,
     ),
+    "send_less_streaming": Algorithm(
+        {
+            "ratio": only(10, 20, 1),
+            "num_steps": only(None, 100),
+            "different_data": st.booleans(),
+            "momentum": MOMENTUM,
+        },
+        _streaming,
+        lambda s, **options: {"streaming": True},
+        has_choices=True,
+    ),
     "mll_sgd": Algorithm(
         HUB_OPTIONS | {"rates": only(0.5, 1.0), "seed": only(0, 5)},
         _mll,
@@ -558,7 +587,7 @@ OWN = {"unequal", "outer_rate", "outer_momentum"}
 
 
 def constructor(name):
-    return getattr(dj, name.removesuffix("_choosing"))
+    return getattr(dj, name.removesuffix("_choosing").removesuffix("_streaming"))
 
 
 # Transformations before the algorithm: name -> (optax form, NumPy form for one worker)

@@ -20,6 +20,7 @@ from tests.reference import (
     gossip,
     local_updates,
     send_less,
+    streaming,
     tracking,
 )
 from tests.support.dense_compressors import LEAVES, dense
@@ -408,7 +409,7 @@ def _slowmo(period, slow_rate, slow_momentum):
     )
 
 
-def _diloco(period, fragments, topology=None, **streaming):
+def _diloco(period, fragments, topology=None, **overlap):
     # The first of two fragments has entries 0 and 2 of the bias, and the first row of
     # the kernel.
     halves = [[0, 2, 4, 5, 6], [1, 3, 7, 8, 9]]
@@ -418,14 +419,14 @@ def _diloco(period, fragments, topology=None, **streaming):
         lambda g, x, lr, steps: local_updates.diloco(
             *(g, x, 8, lr, steps, period, 0.7, 0.9, parts),
             matrices=topology and [each.matrix for each in topology],
-            **streaming,
+            **overlap,
         ),
         finds_optimum=False,  # Adam's step size does not depend on the distance
         local=adamw,
         period=period,
         fragments=fragments,
         topology=topology,
-        **streaming,
+        **overlap,
     )
 
 
@@ -450,6 +451,35 @@ def _send_less(ratio, num_steps, different_data, momentum, **fields):
         ratio=ratio,
         num_steps=num_steps,
         different_data=different_data,
+        **fields,
+    )
+
+
+# Bytes of a fragment of one block: two bit planes and two levels to seven workers, in
+# both directions; on the way back with an agreement and two norms.
+FRAGMENT = 7 * (2 * (2 * 2 + 2 * 2) + 2 + 2 * 4)
+
+
+def _streaming(ratio, period, different_data, momentum, **fields):
+    """tests/algorithms/test_send_less_streaming.py has models of several fragments."""
+    fragments = [streaming.blocks_of([(size,) for size in LEAVES])]
+    return _algorithm(
+        dj.send_less,
+        lambda g, x, lr, steps: (
+            streaming.stream_changes(
+                *(g, x, 8, lr, steps, fragments, period),
+                num_steps=15,
+                momentum=momentum or 0.0,
+                is_shortened=True,
+                corrected_leaves=LEAVES if different_data else None,
+            ).params
+        ),
+        local=momentum_sgd(momentum),
+        joins_leaves=True,
+        ratio=ratio,
+        num_steps=15,
+        different_data=different_data,
+        streaming=True,
         **fields,
     )
 
@@ -763,6 +793,13 @@ ALGORITHMS = {
         *(35, 22, True, None),
         finds_optimum=False,
         sent=(0, 0, 0, 0, 2 * TWO_BITS + AGREEMENT),
+    ),
+    # Nobody keeps the error of the compressed mean, which lasting differences bias.
+    "send_less_streaming": _streaming(
+        40, 3, False, 0.5, finds_optimum=False, sent=(FRAGMENT, 0, 0)
+    ),
+    "send_less_streaming_different_data": _streaming(
+        16, 3, True, None, sent=(FRAGMENT, 0, TWO_BITS)
     ),
     "mll_sgd": _mll({"hub": 4, "worker": 2}, dj.topology.path(4), None, 0.7, 2, 3),
     "mll_sgd_uneven": _mll(

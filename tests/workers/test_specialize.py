@@ -41,6 +41,7 @@ def conditionals(lowered):
         ("detagm_phase_end", 2),
         ("diloco_fragments", 1),
         ("send_less_different_data", 2),
+        ("send_less_streaming_different_data", 2),
     ],
 )
 def test_single_steps_equal_the_reference(name, num_devices, x64):
