@@ -310,9 +310,9 @@ ROWS |= {
         given(streaming()(), active=True),
         "ValueError: active | stream_changes",
     ),
-    "streaming with a negative weight": (
-        given(streaming()(), worker_weight=-1.0),
-        "ValueError: worker_weight | -1.0",
+    "streaming with a weight per example": (
+        given(streaming()(), worker_weight=np.ones(3)),
+        r"ValueError: worker_weight | \(3,\) | sum over the batch",
     ),
     "adaptive momentum 1": (
         lambda: dj.adaptive_momentum(MEAN, momentum=1.0),
