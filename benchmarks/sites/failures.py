@@ -42,7 +42,6 @@ from benchmarks.support.tables import print_table
 from experiments.errors import UsageError
 
 SITES = 3
-PERIOD = 10
 GRACE = 2.0
 STEP_SECONDS = 0.05
 OUTAGE = 2 * GRACE  # seconds of a failure
@@ -53,12 +52,18 @@ NO_END = 2**30  # the last step of a run while failures are still to come
 CONTEXT = multiprocessing.get_context("forkserver")
 
 
-def train(address: str, variables: dict[str, str], counters: Any, result: Path) -> None:
+def train(
+    address: str,
+    period: int | None,
+    variables: dict[str, str],
+    counters: Any,
+    result: Path,
+) -> None:
     """Runs a site. `counters` are the last step, and its present step and round."""
     os.environ.update(variables)
     logging.basicConfig(filename=result.with_suffix(".log"))
     first = np.random.default_rng().normal(size=2000).astype("float32")
-    with dj.sites.Site(first, address, period=PERIOD, grace=GRACE, poll=0.3) as site:
+    with dj.sites.Site(first, address, period=period, grace=GRACE, poll=0.3) as site:
         params = site.params
         rng = np.random.default_rng(site.seed)
         while site.step < counters[0]:
@@ -126,7 +131,9 @@ def _cut(connection: socket.socket) -> None:
 class Machine:
     """Where a site runs, and runs again."""
 
-    def __init__(self, address: str, bucket: Bucket | None, result: Path):
+    def __init__(
+        self, address: str, period: int | None, bucket: Bucket | None, result: Path
+    ):
         self.result = result
         self.counters = CONTEXT.RawArray("i", [NO_END, 0, 0])
         self.relay = bucket and Relay(bucket.port)
@@ -134,7 +141,7 @@ class Machine:
         if bucket and self.relay:
             endpoint = f"https://127.0.0.1:{self.relay.port}"
             variables = bucket.variables() | {"AWS_ENDPOINT": endpoint}
-        self._arguments = address, variables, self.counters, result
+        self._arguments = address, period, variables, self.counters, result
         self.start()
 
     def start(self) -> None:
@@ -239,7 +246,12 @@ def wait_for_rounds(machines: list[Machine]) -> None:
 
 
 def passed(
-    seed: int, count: int, folder: Path, bucket: Bucket | None, disk: Path | None = None
+    seed: int,
+    count: int,
+    folder: Path,
+    bucket: Bucket | None,
+    disk: Path | None = None,
+    period: int | None = None,
 ) -> int:
     """Makes runs at the same time, and returns how many have ended with one model.
 
@@ -249,6 +261,7 @@ def passed(
       folder: For the sites' results; without `bucket` and `disk`, also for the runs.
       bucket: The store. None means a folder.
       disk: A mounted file system with the store, which may fail, too.
+      period: That of the sites; None lets them stream.
     """
     CONTEXT.set_forkserver_preload(["decentral_jax.sites"])
     rng = random.Random(seed)
@@ -256,7 +269,9 @@ def passed(
     with contextlib.ExitStack() as stack:
 
         def machine(run: str, number: int) -> Machine:
-            started = Machine(f"{store}/{run}", bucket, folder / f"{run}-{number}")
+            started = Machine(
+                f"{store}/{run}", period, bucket, folder / f"{run}-{number}"
+            )
             return stack.enter_context(contextlib.closing(started))
 
         names = [f"run-{seed}-{k}" for k in range(count)]
@@ -310,7 +325,7 @@ def small_disk(folder: Path) -> Iterator[Path]:
         subprocess.run(["umount", "--lazy", folder], check=True)
 
 
-def run_on_small_disk(seed: int, count: int, store: str) -> int:
+def run_on_small_disk(seed: int, count: int, store: str, period: int | None) -> int:
     """Makes runs on a new store that can fill up, and returns how many pass."""
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -318,7 +333,7 @@ def run_on_small_disk(seed: int, count: int, store: str) -> int:
         bucket = None
         if store == "seaweedfs":
             bucket = stack.enter_context(Bucket(disk, volume_mb=20))
-        return passed(seed, count, folder, bucket, disk)
+        return passed(seed, count, folder, bucket, disk, period)
 
 
 def main() -> None:
@@ -327,6 +342,7 @@ def main() -> None:
     parser.add_argument("--store", choices=["folder", "seaweedfs"], default="folder")
     parser.add_argument("--runs", type=int, default=30)
     parser.add_argument("--together", type=int, default=3, help="runs at a time")
+    parser.add_argument("--period", type=int, help="by default, the sites stream")
     options = parser.parse_args()
     num_passed = 0
 
@@ -335,7 +351,7 @@ def main() -> None:
         for seed in range(0, options.runs, options.together):
             count = min(options.together, options.runs - seed)
             start = time.monotonic()
-            num_passed += run_on_small_disk(seed, count, options.store)
+            num_passed += run_on_small_disk(seed, count, options.store, options.period)
             yield [seed + count, num_passed, f"{time.monotonic() - start:.0f}"]
 
     print_table(

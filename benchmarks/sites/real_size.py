@@ -1,23 +1,22 @@
-"""Sites with a real model's size on slow links: seconds, waiting, and memory.
+"""Sites with a real model's size on slow links: seconds, CPU, memory, and requests.
 
 `python -m benchmarks.sites.real_size` runs four sites with DistilGPT-2's shapes and
 default settings, in network namespaces. Two are behind a home router, and two behind a
 cloud's. Each has 50 Mbit/s in both directions, and SeaweedFS, with TLS, is 60 ms away.
-A step sleeps in place of an accelerator.
+A step sleeps in place of an accelerator. The sites first stream, and then exchange with
+a period; `--beside CHECKOUT` runs the latter with another version of the library.
 
-The bytes of an exchange are those of `dj.sites.plan`: one change up, and the others
-down. Memory is a site's peak beyond that before `Site`, including the parameters that
-`sync` returns, which on an accelerator would not count.
+Memory is a site's peak beyond that before `Site`, including the parameters that `sync`
+returns, which on an accelerator would not count. The stall includes the time that the
+device, here the CPU, needs for what `sync` has given it.
 
 Needs root, nftables, SeaweedFS, socat, and openssl.
 """
 
-import contextlib
+import collections
 import itertools
 import json
-import logging
 import os
-import subprocess
 import sys
 import tempfile
 import time
@@ -29,62 +28,79 @@ import jax.numpy as jnp
 import numpy as np
 
 import decentral_jax as dj
-from benchmarks.network import internet
-from benchmarks.network.namespaces import Hosts
-from benchmarks.sites.bucket import Bucket
 from benchmarks.support import command
-from benchmarks.support.real_size import QUEUE, SHAPES, memory, reset_peak_memory
+from benchmarks.support.real_size import SHAPES, memory, reset_peak_memory
 from benchmarks.support.tables import print_table
+from decentral_jax.sites._runtime import _store
 
 SITES = 4
+# The model moves only once in so many steps, to leave the cores to the exchanges.
+MOVING_STEPS = 25
+PARAMETERS = sum(int(np.prod(shape)) for shape in SHAPES)
 
 
-def train(rounds: int, period: int, step_seconds: float) -> dict[str, Any]:
-    """Runs one site, and returns what it has measured."""
-    exchanges = []
+def count_requests() -> collections.Counter:
+    """Returns a counter of the requests from now on, and of their bytes."""
+    counts: collections.Counter = collections.Counter()
+    answer = _store._answer
 
-    def record_exchange(record: logging.LogRecord) -> bool:
-        if record.levelno == logging.INFO and isinstance(record.args, tuple):
-            exchanges.append(record.args[1])
-        return record.levelno > logging.INFO
+    def counting(request: Any, store: Any) -> Any:
+        response = answer(request, store)
+        kind = type(request).__name__
+        counts["writes" if kind in ("Create", "List") else "reads"] += 1
+        counts["down"] += len(response) if isinstance(response, bytes) else 0
+        counts["up"] += len(request.content) if kind == "Create" else 0
+        return response
 
-    logger = logging.getLogger("decentral_jax.sites")
-    logger.setLevel(logging.INFO)
-    logger.addFilter(record_exchange)
+    _store._answer = counting
+    return counts
+
+
+def train(steps: range, period: int | None, step_seconds: float) -> dict[str, Any]:
+    """Runs one site, and returns what it has measured in a range of steps."""
 
     def move(params, phase):
-        return [x + 1e-3 * jnp.sin(1e3 * x + phase) for x in params]
+        return [x + 1e-3 * (x * phase - jnp.round(x * phase)) for x in params]
 
     # All sites begin with the same weights, as in fine-tuning.
     rng = np.random.default_rng(0)
     params = [jnp.array(rng.standard_normal(shape, "f")) for shape in SHAPES]
     step = jax.jit(move, donate_argnums=0)
     params = jax.block_until_ready(step(params, 0.0))
-    size = sum(x.nbytes for x in params)
-    before = memory("VmRSS")
+    cpu_before = time.process_time()
+    params = jax.block_until_ready(step(params, 0.0))
+    step_cpu = time.process_time() - cpu_before
+    size, before = sum(x.nbytes for x in params), memory("VmRSS")
     reset_peak_memory()
+    totals = count_requests()
+    options = {} if period is None else {"period": period}
     times = [time.monotonic()]
-    waiting = 0.0
-    with dj.sites.Site(params, "s3://runs/real-size", period=period) as site:
-        params = site.params
+
+    def so_far() -> dict[str, float]:
+        clocks = {"seconds": time.monotonic(), "cpu": time.process_time()}
+        return {**totals, **clocks, "rounds": site.round, "steps": site.step}
+
+    with dj.sites.Site(params, f"s3://runs/size-{period}", **options) as site:
+        params, first = site.params, {}
         times.append(time.monotonic())
-        while site.step < rounds * period:
+        while site.step < steps.stop:
+            if not first and site.step >= steps.start:
+                first = so_far()
             end = time.monotonic() + step_seconds
-            # Change the model only once per round, to leave the cores to the exchanges.
-            if site.step % period == period // 2:
-                params = jax.block_until_ready(step(params, float(site.seed % 100)))
+            if site.step % MOVING_STEPS == MOVING_STEPS // 2:
+                params = jax.block_until_ready(step(params, 1e3 + site.seed % 1000))
+                totals["moves"] += 1
             time.sleep(max(end - time.monotonic(), 0))
             start = time.monotonic()
-            params = site.sync(params)
-            waiting += time.monotonic() - start
+            params = jax.block_until_ready(site.sync(params))
+            totals["stall"] += time.monotonic() - start
+        measured = {k: x - first.get(k, 0) for k, x in so_far().items()}
         times.append(time.monotonic())
         params = site.finish(params)
         times.append(time.monotonic())
-    start, training, finish = np.diff(times)
-    return {
-        "exchanges": exchanges,
-        "computing": 1 - waiting / training,
-        "waiting": waiting / rounds,
+    start, _, finish = np.diff(times)
+    return measured | {
+        "cpu": measured["cpu"] - measured["moves"] * step_cpu,
         "models": (memory("VmHWM") - before) / size,
         "start": start,
         "finish": finish,
@@ -92,34 +108,75 @@ def train(rounds: int, period: int, step_seconds: float) -> dict[str, Any]:
     }
 
 
-def report(results: list[dict[str, Any]], plan: dj.sites.Plan, received: float) -> None:
-    """Prints the results of all sites."""
+def column(results: list[dict[str, Any]], rounds_per_exchange: int) -> dict[str, str]:
+    """Returns the lowest and the highest figures of the sites of one run."""
 
-    def spread(name: str, form: str) -> str:
-        values = [result[name] for result in results]
-        return f"{min(values):{form}} to {max(values):{form}}"
+    def figures(x: dict[str, Any]) -> dict[str, tuple[float, str]]:
+        exchanges, hours = x["rounds"] / rounds_per_exchange, x["seconds"] / 3600
+        billions = exchanges * PARAMETERS / 1e9
+        return {
+            "steps per exchange of the model": (x["steps"] / exchanges, ".0f"),
+            "share of the time outside of `sync`": (
+                1 - x["stall"] / x["seconds"],
+                ".1%",
+            ),
+            "CPU seconds per billion parameters": (x["cpu"] / billions, ".0f"),
+            "stall in seconds per billion parameters": (x["stall"] / billions, ".1f"),
+            "peak memory beyond the parameters, in models": (x["models"], ".2f"),
+            "MB up per exchange": (x["up"] / exchanges / 1e6, ".0f"),
+            "MB down per exchange": (x["down"] / exchanges / 1e6, ".0f"),
+            "writes and listings per hour": (round(x["writes"] / hours, -2), ",.0f"),
+            "other requests per hour": (round(x["reads"] / hours, -2), ",.0f"),
+            "start, s": (x["start"], ".0f"),
+            "`finish`, s": (x["finish"], ".0f"),
+        }
 
-    rows = []
-    exchanges = zip(*(result["exchanges"] for result in results), strict=False)
-    for number, seconds in enumerate(exchanges):
-        ratio = max(seconds) / plan.exchange_seconds
-        rows += [
-            [f"exchange {number}, s", f"{min(seconds):.1f} to {max(seconds):.1f}"],
-            [f"exchange {number} / time of its bytes", f"at most {ratio:.2f}"],
-        ]
-    rows += [
-        ["share of the time outside of `sync`", spread("computing", ".1%")],
-        ["time in `sync` per round, s", spread("waiting", ".2f")],
-        ["peak memory beyond the parameters, in models", spread("models", ".2f")],
-        ["start, s", spread("start", ".0f")],
-        ["`finish`, s", spread("finish", ".0f")],
-        ["mean MB received per round, with headers", f"{received / 1e6:.1f}"],
-    ]
+    sites, cells = [*map(figures, results)], {}
+    for name, (_, form) in sites[0].items():
+        values = [site[name][0] for site in sites]
+        cells[name] = f"{min(values):{form}} to {max(values):{form}}"
+    return cells | {"different final models": str(len({x["sum"] for x in results}))}
+
+
+def compare(options: Any) -> None:
+    """Runs both kinds of sites on one network, and prints the results."""
+    # Not at the top: the sites may run with a version that lacks these.
+    from benchmarks.sites.network import slow_links
+    from decentral_jax.sites._arrays._fragments import default_numbers
+
+    def results(kind: str, variables: dict[str, str]) -> list[dict[str, Any]]:
+        # Sites get a low priority, because the network and the store stand for other
+        # machines. On one core, XLA's threads do not compete.
+        cores = itertools.islice(itertools.cycle(os.sched_getaffinity(0)), SITES)
+        words = sys.executable, "-P", "-m", __spec__.name, *sys.argv[1:]
+        words += "--site", kind
+        lines = [["nice", "-n", 19, "taskset", "-c", core, *words] for core in cores]
+        return [json.loads(output) for output in network.run(lines, variables)]
+
+    root = str(Path(__file__).parents[2])
+    with (
+        slow_links(SITES, options.mbit, options.round_trip) as network,
+        tempfile.TemporaryDirectory() as other,
+    ):
+        if options.beside:
+            package = options.beside.resolve(strict=True) / "decentral_jax"
+            Path(other, "decentral_jax").symlink_to(package.resolve(strict=True))
+        streaming = results("streaming", {"PYTHONPATH": root})
+        periodic = results("periodic", {"PYTHONPATH": other + os.pathsep + root})
+    fragments = default_numbers(SHAPES)["sizes"]["fragments"]
+    columns = column(streaming, fragments), column(periodic, 1)
+    version = f", {options.beside.name}" if options.beside else ""
     print_table(
         f"{SITES} sites with DistilGPT-2's shapes",
-        ["per site", "measured"],
-        rows,
-        [f"Different final models: {len({result['sum'] for result in results})}."],
+        ["per site", "default", f"period={options.period}{version}"],
+        [[name, *(x[name] for x in columns)] for name in columns[0]],
+    )
+    plan = dj.sites.plan(
+        [jax.ShapeDtypeStruct(shape, "float32") for shape in SHAPES],
+        sites=SITES,
+        bandwidth=options.mbit * 1e6 / 8,
+        compute=options.step_seconds,
+        latency=options.round_trip / 1000,
     )
     print(f"\nThe plan:\n{plan}")
 
@@ -127,47 +184,23 @@ def report(results: list[dict[str, Any]], plan: dj.sites.Plan, received: float) 
 def main() -> None:
     """Runs the benchmark and prints the results."""
     parser = command.parser(__doc__)
-    parser.add_argument("--rounds", type=int, default=6)
-    parser.add_argument("--period", type=int, default=100)
-    parser.add_argument("--step-seconds", type=float, default=0.5)
-    parser.add_argument("--mbit", type=float, default=50)
-    parser.add_argument("--round-trip", type=float, default=60, help="milliseconds")
-    parser.add_argument("--site", action="store_true", help="be one of the sites")
+    add = parser.add_argument
+    add("--rounds", type=int, default=2, help="periods that are measured")
+    add("--period", type=int, default=100)
+    add("--step-seconds", type=float, default=0.5)
+    add("--mbit", type=float, default=50)
+    add("--round-trip", type=float, default=60, help="milliseconds")
+    add("--beside", type=Path, metavar="CHECKOUT", help="for the run with a period")
+    add("--site", choices=["streaming", "periodic"], help="be one of the sites")
     options = parser.parse_args()
     if options.site:
-        print(json.dumps(train(options.rounds, options.period, options.step_seconds)))
-        return
-    with contextlib.ExitStack() as stack:
-        enter = stack.enter_context
-        hosts = enter(Hosts(SITES + 1))
-        internet.limit_sites(hosts, options.mbit, QUEUE)
-        enter(internet.delayed(hosts, SITES, options.round_trip))
-        folder = Path(enter(tempfile.TemporaryDirectory()))
-        bucket = enter(Bucket(folder, hosts.address(SITES), hosts.inside(SITES)))
-        sites = []
-        cores = itertools.cycle(os.sched_getaffinity(0))
-        for i in range(SITES):
-            words = enter(internet.behind_router(hosts, i, one_to_one=i % 2 == 0))
-            # Sites get a low priority, because the network and the store stand for
-            # other machines. On one core, XLA's threads do not compete.
-            words += ["nice", "-n", "19", "taskset", "-c", str(next(cores))]
-            words += [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--site"]
-            environment = os.environ | bucket.variables()
-            site = enter(
-                subprocess.Popen(words, env=environment, stdout=subprocess.PIPE)
-            )
-            stack.callback(site.kill)
-            sites.append(site)
-        results = [json.loads(site.communicate()[0]) for site in sites]
-        received = hosts.sent()[0, SITES] / SITES / options.rounds
-    plan = dj.sites.plan(
-        [jax.ShapeDtypeStruct(shape, "float32") for shape in SHAPES],
-        sites=SITES,
-        bandwidth=options.mbit * 1e6 / 8,
-        compute=options.step_seconds,
-        period=options.period,
-    )
-    report(results, plan, received)
+        # The first exchange compiles. In the middle of a period, none is under way.
+        start = options.period + options.period // 2
+        steps = range(start, start + options.rounds * options.period)
+        period = options.period if options.site == "periodic" else None
+        print(json.dumps(train(steps, period, options.step_seconds)))
+    else:
+        compare(options)
 
 
 if __name__ == "__main__":

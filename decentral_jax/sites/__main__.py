@@ -11,16 +11,20 @@ import math
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import safetensors.numpy
 
 from decentral_jax._core.wording import printable
 from decentral_jax.sites import _figure
 from decentral_jax.sites import _files as files
+from decentral_jax.sites._arrays._fragments import Sizes, divide
 from decentral_jax.sites._arrays._layout import Layout
 from decentral_jax.sites._arrays._model import CommonModel
+from decentral_jax.sites._arrays._streamed_model import StreamedModel
 from decentral_jax.sites._protocol._log import Follower
 from decentral_jax.sites._protocol._manifest import parse_manifest
+from decentral_jax.sites._protocol._pace import Report
 from decentral_jax.sites._protocol._requests import Get, List, Sleep, Steps, Together
 from decentral_jax.sites._runtime import _store
 
@@ -98,17 +102,23 @@ def _count_rounds() -> Steps[int]:
 def _show(manifest: bytes, last: int, follow: bool) -> Steps[None]:
     settings = parse_manifest(manifest)
     count = yield from _count_rounds()
-    layout = Layout([math.prod(x["shape"]) for x in settings["leaves"].values()])
-    megabytes = sum(layout.part_bytes) / 1e6
-    print(f"{count} rounds, period {settings['period']}, {megabytes:.3g} MB per change")
+    megabytes = _megabytes_per_change(settings)
+    if settings["period"] is None:
+        total = sum(megabytes)
+        print(f"{count} rounds, {len(megabytes)} fragments of {total:.3g} MB together")
+    else:
+        period = settings["period"]
+        print(f"{count} rounds, period {period}, {megabytes[0]:.3g} MB per change")
     if number := max(count - last, 0):
         print(f"for the rounds 0 to {number - 1}, pass --last {count}")
+    has_ended = False
     while True:
         if record := (yield from _record(number)):
-            lines = _lines(number, record, megabytes)
+            lines = _lines(number, record, megabytes[number % len(megabytes)])
             print(*map(printable, lines), sep="\n", flush=True)
             number += 1
-            if record.step >= (settings["num_steps"] or math.inf):
+            if record.step >= (settings["num_steps"] or math.inf) and not has_ended:
+                has_ended = True
                 print("the run has reached its num_steps", flush=True)
         elif follow:
             yield Sleep(POLL)
@@ -116,12 +126,24 @@ def _show(manifest: bytes, last: int, follow: bool) -> Steps[None]:
             return
 
 
+def _megabytes_per_change(settings: dict[str, Any]) -> list[float]:
+    """Returns one number per fragment."""
+    shapes = [x["shape"] for x in settings["leaves"].values()]
+    if settings["period"] is not None:
+        return [sum(Layout([*map(math.prod, shapes)]).part_bytes) / 1e6]
+    fragments = divide(shapes, Sizes(**settings["streaming"]["sizes"]))
+    return [sum(x.part_bytes()) / 1e6 for x in fragments]
+
+
 def _lines(number: int, record: files.Record, megabytes: float) -> list[str]:
     total = megabytes * len(record.changes)
     lines = [f"round {number}, to step {record.step}, {total:.3g} MB"]
     for change in record.changes.values():
         metrics = "".join(f", {k} {v:.4g}" for k, v in change.metrics.items())
-        lines.append(f"  {change.site}: {change.steps} steps{metrics}")
+        steps = f"{change.steps} steps"
+        if change.pace is not None:
+            steps = f"period {steps}, {Report.of(change).describe()}"
+        lines.append(f"  {change.site}: {steps}{metrics}")
     lines += [f"  {site}: left out, {why}" for site, why in record.left_out.items()]
     return lines + [f"  {site}: late or gone" for site in record.missed]
 
@@ -137,7 +159,7 @@ def _plot(path: Path) -> Steps[None]:
 
 def _export(manifest: bytes, path: Path) -> Steps[None]:
     settings = parse_manifest(manifest)
-    model = CommonModel(settings)
+    model = (StreamedModel if settings["period"] is None else CommonModel)(settings)
     follower = Follower(manifest, model, POLL)
     yield from follower.start(model.new_sections())
     arrays = {name: model.leaf(k) for k, name in enumerate(settings["leaves"])}

@@ -9,45 +9,59 @@
 | `changes/NUMBER/SITE.ready`  | its weight as a little-endian float64: only a hint   |
 | `changes/NUMBER/SITE.change` | sealed: a `Change`, and the digests of its parts     |
 | `parts/NUMBER/SITE.K`        | part K of that change, compressed                    |
-| `merged/NUMBER/K`            | sealed: part K of the mean of more than 8 changes    |
+| `merged/NUMBER/K`            | sealed: part K of the mean of many changes           |
+| `paces/SITE.N.KIND.MS`       | empty: the site needs rounds of MS milliseconds      |
 | `snapshots/NUMBER`           | sealed: a `Position`, and the digests of sections    |
 | `sections/NUMBER/DIGEST`     | a section of the model and the outer momentum        |
 
 A digest is SHA-256. A sealed file has 32 bytes with the digest of all that follows, 4
 bytes with the length of a JSON header, that header, and a body. Numbers are
-little-endian. `_arrays._layout` says how a model is divided into parts and sections.
+little-endian. Readers ignore fields that they do not know, so a run that needs more of
+its readers must name that in the list "requires" of its manifest.
+
+A run with a period has format 1. Each round exchanges the whole model, as divided by
+`_arrays._layout`, with the numbers in `_format1`.
+
+A run without one has format 2. Round R exchanges fragment R modulo the number of
+fragments, as divided by `_arrays._fragments`. The field "streaming" of the manifest has
+all numbers of that division and of the outer step. Its sites write no `joins` and
+`ready`, and only they write `paces`.
 """
 
 import hashlib
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from decentral_jax._core import bounded_json
 from decentral_jax._core.bounded_json import KIB, MIB, LimitError
 from decentral_jax.sites._protocol._requests import Oversized
 
-FORMAT = 1
+FORMATS = 1, 2
 MANIFEST = "manifest.json"
 MAX_JSON_BYTES = 64 * MIB  # of a manifest or a record
 MAX_HEADER_BYTES = 256 * KIB
 DIGEST_BYTES = 32
 MAX_SEAL_BYTES = DIGEST_BYTES + 4 + MAX_HEADER_BYTES
-# With more changes in a round, sites download their mean, and not each of them.
+# With more changes in a round of format 1, sites download their mean, and not each.
 MOST_UNMERGED = 8
 
 Body = bytes | memoryview
+Stored = TypeVar("Stored", "Change", "Record", "Position")
 
 
 class Change(NamedTuple):
     """What a site says about its change, in the change's header and in the record."""
 
     site: str
-    previous: str  # `Position.digest` of the model from which the site has started
+    # `Position.digest` of the model from which the site has started. In format 2, a
+    # change may be written for a later round, and this is the digest of the manifest.
+    previous: str
     step: int  # of the run, as the site has counted it
     steps: int  # that the site has taken for this change
     weight: float
     squared_norm: float  # of the change before compression
     metrics: dict[str, float]
+    pace: dict[str, float] | None = None  # in format 2: see `_protocol._pace.Report`
 
 
 class Record(NamedTuple):
@@ -67,6 +81,18 @@ class Position(NamedTuple):
     step: int
     digest: str  # of the last of these records, or of the manifest
     sites: list[str]  # whose changes that record lists
+    # In format 2: the number of the last records that have this step.
+    rounds_at_step: int | None = None
+
+
+def fields_of(value: Change | Position) -> dict[str, Any]:
+    """Returns the fields to store. Readers of format 1 refuse those of format 2."""
+    return {name: x for name, x in value._asdict().items() if x is not None}
+
+
+def from_fields(kind: type[Stored], fields: dict[str, Any]) -> Stored:
+    """Returns a value of the fields that this version knows."""
+    return kind(**{name: x for name, x in fields.items() if name in kind._fields})
 
 
 def record_key(number: int) -> str:
@@ -151,23 +177,28 @@ def is_intact(content: bytes) -> bool:
 def as_change(fields: Any) -> Change:
     """Converts parsed JSON, or raises a `ValueError`."""
     try:
-        site, previous, step, steps, weight, squared_norm, metrics = Change(**fields)
-        numbers = {name: float(value) for name, value in metrics.items()}
+        change = from_fields(Change, fields)
+        site, previous, step, steps, weight, squared_norm, metrics, pace = change
         sizes = int(step), int(steps), float(weight), float(squared_norm)
-        return Change(str(site), str(previous), *sizes, numbers)
+        pace = None if pace is None else _numbers(pace)
+        return Change(str(site), str(previous), *sizes, _numbers(metrics), pace)
     except (TypeError, AttributeError, OverflowError) as error:
         raise ValueError(f"it describes no change: {error}") from None
 
 
+def _numbers(values: dict[str, Any]) -> dict[str, float]:
+    return {name: float(value) for name, value in values.items()}
+
+
 def encode_record(record: Record) -> bytes:
-    changes = {digest: x._asdict() for digest, x in record.changes.items()}
+    changes = {digest: fields_of(x) for digest, x in record.changes.items()}
     return to_json(record._asdict() | {"changes": changes})
 
 
 def decode_record(content: bytes, number: int) -> Record:
     """Parses a record, or raises a `ValueError` with a remedy."""
     try:
-        record = Record(**from_json(content))
+        record = from_fields(Record, from_json(content))
         changes = {digest: as_change(x) for digest, x in record.changes.items()}
         return record._replace(step=int(record.step), changes=changes)
     except LimitError as error:

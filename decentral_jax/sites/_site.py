@@ -1,4 +1,4 @@
-"""One job's part in a run: the public calls, which carry out what `Pacing` decides."""
+"""One job's part in a run: the public calls, which carry out its pacing."""
 
 import copy
 import functools
@@ -23,15 +23,27 @@ from decentral_jax._core.checks import (
 )
 from decentral_jax._core.memory import release_free_memory
 from decentral_jax._core.numbers import PyTree
+from decentral_jax.sites._arrays import _pieces
+from decentral_jax.sites._arrays._fragments import Sizes, default_numbers, divide
 from decentral_jax.sites._arrays._model import CommonModel
 from decentral_jax.sites._arrays._own_change import KEPT, OwnChange
+from decentral_jax.sites._arrays._own_fragments import OwnFragments
+from decentral_jax.sites._arrays._streamed_model import StreamedModel
 from decentral_jax.sites._files import MAX_HEADER_BYTES, Change, to_json
 from decentral_jax.sites._format1 import CODEC
+from decentral_jax.sites._plan import checked_cap
 from decentral_jax.sites._protocol._member import Timing
 from decentral_jax.sites._protocol._pacing import Action, Pacing
+from decentral_jax.sites._protocol._streaming_pacing import (
+    Receive,
+    Send,
+    StreamingPacing,
+)
 from decentral_jax.sites._runtime import _leaves
-from decentral_jax.sites._runtime._background import Background
+from decentral_jax.sites._runtime._periodic_background import PeriodicBackground
 from decentral_jax.sites._runtime._store import Driver, open_store
+from decentral_jax.sites._runtime._stream import Stream
+from decentral_jax.sites._runtime._streaming_background import StreamingBackground
 
 Outer = Literal["adaptive", "average"]
 
@@ -44,16 +56,14 @@ class Site:
 
     Each of these jobs is a *site*. The joint training of all sites is called the *run*,
     and the model that they share is the *common model*. The run proceeds in *rounds*.
-    In each round, a site takes some steps alone. The difference between its resulting
-    model and the common model is called its *change*. The site uploads this change,
-    compressed to about two bits per parameter. Every site uses the average of the
-    changes to update the common model.
+    In each round, the sites upload their *changes*, which say how far their steps have
+    moved a part of the model, at about two bits per parameter. The average of the
+    changes updates the common model, while the sites keep training.
 
-    By default, this exchange of changes runs in the background, while the site keeps
-    training. Suppose that the site's steps during the exchange add `d` to its
-    parameters. When the exchange ends, the site continues from the new common model
-    plus `d / 2`. The new common model has usually moved in a direction similar to `d`
-    already, so adding all of `d` could overshoot.
+    By default, the sites *stream*: a few fragments of the model take turns, and a round
+    begins as soon as the last one has ended. The sites measure their steps and links,
+    and derive all waiting times from that. Their rule is that of `dj.stream_changes`.
+    With a `period`, each round exchanges the whole model after a fixed number of steps.
 
     Sites may start, leave, and crash at any time, even all at once, because the state
     of the run is kept in the bucket or folder. When a run begins, the first site that
@@ -75,33 +85,27 @@ class Site:
         variables; see the page on :doc:`sites </sites>` for their names. To set
         credentials or other options in code, pass a store object that you have created
         with obstore.
-      period: Number of steps that a site takes in each round. A slow site takes fewer
-        steps if faster sites end the round first; see `quorum`. All sites must pass the
-        same value.
+      period: Leave it out, so that the sites pace themselves. Otherwise, the number of
+        steps in each round; a slow site takes fewer. All sites must pass the same.
       num_steps: The value of the step counter `Site.step` at which you will end
         training. This counter follows the site that is furthest ahead, and is not a sum
         over the sites. `num_steps` does not stop your loop. With the default
         `outer="adaptive"`, the update of the common model includes a momentum term. If
         you pass `num_steps`, the sites shrink the momentum term toward zero as the run
         approaches its last step. All sites must pass the same value.
-      outer: How the average of the changes updates the common model. "adaptive" moves
-        the common model by the average change plus a momentum term, as `dj.send_less`
-        does. It is meant for sites that train with optimizers such as Adam and Muon.
-        "average" moves the common model by the average change alone, and is meant for
-        sites that train with SGD. All sites must pass the same value.
+      bytes_per_hour: A cap on the bytes of arrays that this site uploads and downloads,
+        for which all sites exchange less often. It needs a run without a `period`.
+      outer: How the average of the changes updates the common model. "adaptive" adds a
+        momentum term, and "average" does not. With a `period` and SGD, pass "average".
+        All sites must pass the same value.
       overlap: Whether to keep training during an exchange. With False, the method
         `sync`, which you call after each step, waits for each exchange to end.
-      quorum: Number of sites that must upload a change before a round can end. As soon
-        as this many sites have completed the round's steps, the slower sites upload the
-        changes that they have so far. If too few sites are running, the run waits for
-        more.
-      grace: Maximum number of seconds that a round waits for further changes, after the
-        required number of sites (`quorum`) have uploaded theirs. A site can upload its
-        change only after it has downloaded the changes of the previous round. So allow
-        enough time for the slowest site to download those, take one step, and upload
-        its own change. Otherwise, that site's change may arrive too late to count.
-      poll: Seconds between two checks of the store for new files from other sites.
-        During an exchange, a site may check more often.
+      quorum: Number of sites that must upload a change before a round can end. If too
+        few sites are running, the run waits for more.
+      grace: The most seconds that a round waits for a site beyond the time that this
+        site usually needs. With a `period`, it is the whole wait after a `quorum` has
+        uploaded, so allow for a step and an exchange of the slowest site.
+      poll: The most seconds between two checks of the store for new files.
       name: Name under which this site appears in the store. It may have up to 40
         ASCII letters, digits, "-", and "_". The default is based on the host name. Each
         time a site starts, it appends new random hexadecimal digits to the name.
@@ -127,7 +131,7 @@ class Site:
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp, tempfile
       >>> with tempfile.TemporaryDirectory() as folder:
-      ...     with dj.sites.Site(jnp.zeros(2), folder, period=5, overlap=False) as site:
+      ...     with dj.sites.Site(jnp.zeros(2), folder, num_steps=10) as site:
       ...         params = site.params
       ...         while site.step < 10:
       ...             params = site.sync(params + 1.0)
@@ -135,15 +139,17 @@ class Site:
       Array([10., 10.], dtype=float32)
     """
 
-    _background: Background  # only in the first process
+    _background: Any  # only in the first process
+    _pacing: Any
 
     def __init__(
         self,
         params: PyTree,
         store: str | os.PathLike | Any,
         *,
-        period: int,
+        period: int | None = None,
         num_steps: int | None = None,
+        bytes_per_hour: float | None = None,
         outer: Outer = "adaptive",
         overlap: bool = True,
         quorum: int = 1,
@@ -152,12 +158,14 @@ class Site:
         name: str | None = None,
         step: int = 0,
     ):
-        period = check_int("period", period, minimum=1)
+        if period is not None:
+            period = check_int("period", period, minimum=1)
         step = check_int("step", step, minimum=0)
         if num_steps is not None:
             num_steps = check_int("num_steps", num_steps, minimum=1)
+        cap = checked_cap(bytes_per_hour, period)
         check_choice("outer", outer, get_args(Outer))
-        self._pacing = Pacing(period, check_bool("overlap", overlap), step, num_steps)
+        overlap = check_bool("overlap", overlap)
         timing = Timing(
             check_int("quorum", quorum, minimum=1),
             float(check_interval("grace", grace, 0.0, math.inf, closed="left")),
@@ -177,23 +185,29 @@ class Site:
             "period": period,
             "num_steps": num_steps,
             "outer": outer,
-            "codec": {"bits": CODEC.bits, "block": CODEC.block},
             "leaves": self._leaves,
             # The order of the leaves in the files.
             "order": dict(zip(self._leaves, range(len(self._leaves)), strict=True)),
         }
+        self._stream: Stream | None = None
         self._begin_change()
 
         def connect() -> None:
-            model = CommonModel(settings)
-            own = OwnChange(model, list(self._leaves))
-            driver = Driver(open_store(store, create=True))
-            self._background = Background(self.name, model, own, driver, timing)
+            _pieces.cpu()  # raises now, and not in the first exchange
+            common = self.name, Driver(open_store(store, create=True)), timing
+            if period is None:
+                self._background = StreamingBackground(*common, overlap, cap)
+            else:
+                self._background = PeriodicBackground(*common)
 
         self._hosts.tell(connect)
         self._is_open = True
         try:
             self._wait()
+            if period is None:
+                self._prepare_stream(settings, overlap, step)
+            else:
+                self._prepare_period(settings, overlap, step)
             self._give(params, lambda *leaf: self._background.model.set_leaf(*leaf))
             self._hosts.tell(lambda: self._background.join(settings))
             self._wait_for_model()
@@ -208,8 +222,8 @@ class Site:
         Start your training loop from this model. Inside the loop, continue from the
         parameters that `sync` returns, and use this property only for evaluation. If
         you call `finish` and then want to train further, start again from this
-        property. If an exchange with the other sites is under way, reading this
-        property waits for the exchange to end.
+        property. With a `period`, reading this property waits for an exchange
+        that is under way.
         """
         self._wait()
 
@@ -248,34 +262,14 @@ class Site:
     ) -> PyTree:
         """Adds 1 to `Site.step`, and periodically exchanges data with other sites.
 
-        Call this method after each training step, outside of `jax.jit`. Below,
-        `period`, `overlap`, `quorum`, and `grace` are the arguments of `Site`. A
-        *round* normally consists of `period` steps, followed by an exchange. With
-        `overlap=True`, the exchange runs in the background. If the exchange is still
-        running after `period` more steps, this method waits for it to end.
+        Call this method after each training step, outside of `jax.jit`. It waits for
+        the step only if it sends or receives. Without a `period`, it also waits for the
+        step before, so that the loop does not run far ahead of the devices. It waits
+        for an exchange only if that is overdue, or with `overlap=False`.
 
-        In an exchange, the sites average their *changes*: the differences between their
-        models and the common model. Once `quorum` sites have uploaded their changes,
-        the round waits at most `grace` seconds for the other sites. A change that
-        arrives later is left out of the average. The late site logs a warning if the
-        others expected its change, for example because the site contributed to the
-        previous round.
-
-        In each round, one site decides which changes all sites will average. It leaves
-        out a change if it finds the uploaded files damaged, for example if a checksum
-        is wrong. It also leaves out any change that contains NaN or infinity, or has
-        far too large a norm compared with the round's other changes. In all these
-        cases, the site that sent the change logs a warning. For damage that the
-        deciding site misses, see the page on :doc:`sites </sites>`.
-
-        The check of the norms compares the changes that are finite and not zero, and
-        applies only in rounds with at least three of them. Let `norm` be a change's
-        Euclidean norm, and `steps` the number of steps that produced it. The change is
-        too large if both `norm / steps` and `norm / sqrt(steps)` exceed 20 times the
-        corresponding median. If a site's change is left out for being too large or not
-        finite, that site continues from the common model. That site also discards the
-        steps that it took while the exchange ran in the background. A late site checks
-        its own change for NaN and infinity, with the same consequences.
+        A change that is damaged, not finite, or far too large is left out of the
+        average, and its site logs a warning. In the last two cases, the site continues
+        from the common model. The page on :doc:`sites </sites>` has the details.
 
         Args:
           params: This site's parameters after the step.
@@ -288,9 +282,8 @@ class Site:
 
         Returns:
           The parameters from which to continue training. In most steps, the result is
-          `params` itself. If an exchange has just ended, the result is the new common
-          model plus half of the updates that this site made during the exchange; see
-          `Site`.
+          `params` itself. What has just been exchanged is replaced by the common
+          model, plus about half of the updates that this site made meanwhile.
         """
         self._check_usable(params)
         if np.ndim(weight):
@@ -308,8 +301,13 @@ class Site:
         if metrics:
             self._metrics = {name: copy.copy(x) for name, x in metrics.items()}
         self._pacing.note_step()
-        news = self._hosts.tell(lambda: self._background.news())
-        for action in self._pacing.after_step(*news):
+        if self._stream:
+            self._stream.after_step(params)
+            actions = self._pacing.after_step()
+        else:
+            news = self._hosts.tell_without_devices(lambda: self._background.news())
+            actions = self._pacing.after_step(*news)
+        for action in actions:
             params = self._act(action, params)
         return params
 
@@ -352,11 +350,56 @@ class Site:
         if was_open and self._hosts.is_first:
             self._background.close(waits=waits)
 
-    def _act(self, action: Action, params: PyTree) -> PyTree:
+    def _prepare_period(
+        self, settings: dict[str, Any], overlap: bool, step: int
+    ) -> None:
+        settings["codec"] = {"bits": CODEC.bits, "block": CODEC.block}
+        self._pacing = Pacing(settings["period"], overlap, step, settings["num_steps"])
+
+        def make_arrays() -> None:
+            model = self._background.model = CommonModel(settings)
+            self._background.own = OwnChange(model, list(self._leaves))
+
+        self._hosts.tell(make_arrays)
+
+    def _prepare_stream(
+        self, settings: dict[str, Any], overlap: bool, step: int
+    ) -> None:
+        shapes = [leaf["shape"] for leaf in self._leaves.values()]
+        # A run keeps its numbers, whatever this version would choose for a new one.
+        stored = self._hosts.tell(lambda: self._background.stored.get("streaming"))
+        settings["streaming"] = stored or default_numbers(shapes)
+        layouts = divide(shapes, Sizes(**settings["streaming"]["sizes"]))
+        self._pacing = StreamingPacing(
+            len(layouts), overlap, step, settings["num_steps"]
+        )
+
+        def make_arrays() -> None:
+            model = self._background.model = StreamedModel(settings)
+            self._background.own = OwnFragments(model)
+
+        self._hosts.tell(make_arrays)
+        background = self._background if self._hosts.is_first else None
+        self._stream = Stream(layouts, self._pacing, self._hosts, background)
+
+    def _act(self, action: Action | Send | Receive, params: PyTree) -> PyTree:
         """Carries out an action, and returns the site's own parameters after it."""
+        stream: Any = self._stream
         match action:
             case Action.CHECK:
                 self._fetch_numbers()
+                if stream:
+                    self._check_leaves(params)
+                    self._pacing.note_weight(sum(self._weights, 0.0))
+                    self._weights = []
+            case Send(number, steps, weight):
+                metrics = dict(self._metrics)
+                change = Change(self.name, "", self.step, steps, weight, 0.0, metrics)
+                stream.send(number, change, params)
+            case Receive():
+                return self._receive_fragment(action, params)
+            case Action.LOOK:
+                stream.look()
             case Action.SEND:
                 self._send(params)
             case Action.SEND_EMPTY:
@@ -409,7 +452,11 @@ class Site:
     def _wait_for_model(self) -> None:
         """Waits for the background's task, and notes where the run is."""
         self._wait()
-        self._pacing.note_result(*self._hosts.tell(lambda: self._background.result()))
+        if self._stream:
+            self._stream.look()
+        else:
+            result = self._hosts.tell(lambda: self._background.result())
+            self._pacing.note_result(*result)
 
     def _give(self, params: PyTree, take: Callable[[int, np.ndarray], None]) -> None:
         """Passes one leaf at a time, with its number, to the first process."""
@@ -460,6 +507,10 @@ class Site:
             return _leaves.add(KEPT, own[number], correction)
 
         return self._make_tree(corrected)
+
+    def _receive_fragment(self, action: Receive, params: PyTree) -> PyTree:
+        assert self._stream
+        return self._stream.receive(*action, params)
 
 
 def _checked_name(name: str | None) -> str:

@@ -32,7 +32,11 @@ class Rule(NamedTuple):
     # Its effect fades to zero over this many horizons before the run's last step.
     fading_horizons: float = 2.0
     # The part of a mean change that is orthogonal to its block is divided by the
-    # agreement, but enlarged at most by this factor.
+    # agreement, but enlarged at most by this factor. With 5, a model with weight decay
+    # gains a little, and one without it can end worse than on two machines.
+    agreement_gain: float = 3.5
+    # With what makes up for slow workers or shortened steps, the factor is at most
+    # this. Times the momentum's largest rate, it must stay at most 1.
     largest_gain: float = 5.0
     # A parallel part that shrinks its block is multiplied by the agreement, but at
     # least by this factor.
@@ -162,9 +166,11 @@ def outer_step(
     # Weight decay shrinks a block, and noise does not weaken it as it weakens the
     # normalized steps of Adam. The decay must not gain on those.
     damping = jnp.where(product > 0, jnp.maximum(agreement, rule.least_parallel), 1)
-    gain = jnp.minimum(1 / agreement, rule.largest_gain)
+    gain = stretch * jnp.minimum(1 / agreement, rule.agreement_gain)
+    gain = jnp.minimum(gain, rule.largest_gain)
+    stretch = jnp.minimum(stretch, rule.largest_gain).astype(params.dtype)
     at_once = orthogonal + damping * parallel
-    wanted = stretch * (gain * orthogonal + damping * parallel)
+    wanted = gain * orthogonal + stretch * damping * parallel
     if shortening is not None:
         at_once = jnp.where(shortening < 1, mean, at_once)
         wanted = jnp.where(shortening < 1, stretch * mean / shortening, wanted)

@@ -92,10 +92,10 @@ def stream_changes(
        m \leftarrow (1 - a) \, m + \frac aH (g - 1) \, d_\perp, \qquad
        z \leftarrow z - d_\perp - \delta \, d_\parallel - \phi H m.
 
-    The gain is :math:`g = \min(1 / \rho, 5)`. If :math:`d_\parallel` shrinks the block,
-    as weight decay does, :math:`\delta = \max(\rho, 1/3)`; else :math:`\delta = 1`.
-    The rate of the momentum is :math:`a = \min(H / 160, 1/5)`. If :math:`r \ge 0` steps
-    of the run remain, including the present one, its share is
+    The gain is :math:`g = \min(1 / \rho, 3.5)`. If :math:`d_\parallel` shrinks the
+    block, as weight decay does, :math:`\delta = \max(\rho, 1/3)`; else
+    :math:`\delta = 1`. The rate of the momentum is :math:`a = \min(H / 160, 1/5)`. If
+    :math:`r \ge 0` steps of the run remain, including the present one, its share is
     :math:`\phi = \min(1, a r / (2 H))`.
 
     The messages do not depend on the present step, and can travel during it. After

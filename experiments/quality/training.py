@@ -29,6 +29,22 @@ class Outcome(NamedTuple):
     residual: float
 
 
+def schedule(rate: float | jax.Array, steps: int) -> optax.Schedule:
+    """Returns the learning rate of every task, given its peak."""
+
+    def at(step):
+        done = jnp.asarray(step, jnp.float32) / steps
+        rising = (done + 1 / steps) / WARMUP
+        return rate * jnp.minimum(rising, (1 - done) / (1 - WARMUP))
+
+    return at
+
+
+def loss_of(logits: Any, labels: Any) -> jax.Array:
+    """Returns the mean cross-entropy."""
+    return optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean()
+
+
 def trainer(
     task: Task, method: Method | Variant, data: Data, pretrained: Any = None
 ) -> Callable[[float, int], tuple[Outcome, Any]]:
@@ -41,15 +57,7 @@ def trainer(
     workers = 1 if method == ALONE else task.workers
 
     def algorithm(rate):
-        def schedule(step):
-            done = jnp.asarray(step, jnp.float32) / task.steps
-            rising = (done + 1 / task.steps) / WARMUP
-            return rate * jnp.minimum(rising, (1 - done) / (1 - WARMUP))
-
-        return method.wrap(task.optimizer(schedule), task)
-
-    def loss_of(logits, labels):
-        return optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean()
+        return method.wrap(task.optimizer(schedule(rate, task.steps)), task)
 
     # On a CPU, workers that take turns are faster than a batch of them.
     @jax.custom_batching.sequential_vmap

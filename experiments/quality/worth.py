@@ -21,7 +21,7 @@ from experiments.quality.measuring import best_rate
 from experiments.quality.tasks import ALL_REDUCE, ALONE, TASKS, Method, Task, Variant
 from experiments.quality.training import trainer
 from experiments.training import optimizers
-from experiments.training.models import Transformer, WindowMLP
+from experiments.training.models import Recurrent, Transformer, WindowMLP
 from experiments.training.resuming import Memory
 
 COUNTS = (1, 2, 4, 8)
@@ -48,6 +48,12 @@ LONG_TASKS = {
         data=_SHORT_TEXTS,
         optimizer=optax.adam,
         rate=0.005,
+        brief=True,
+    ),
+    "recurrent": _LANGUAGE._replace(
+        model=Recurrent(VOCABULARY),
+        data=_SHORT_TEXTS,
+        optimizer=optimizers.adamw,
         held_out=True,
         brief=True,
     ),

@@ -11,6 +11,7 @@ tokens and compute in float32.
 
 import math
 from collections.abc import Callable
+from typing import Any
 
 import flax.linen as nn
 import jax
@@ -291,6 +292,25 @@ class WindowMLP(nn.Module):
         shifted = [padded[:, k : k + x.shape[1]] for k in range(self.window)]
         hidden = nn.relu(nn.Dense(self.hidden)(jnp.concatenate(shifted, -1)))
         return nn.Dense(self.vocabulary)(hidden)
+
+
+class Recurrent(nn.Module):
+    """Predicts each token with one layer of gated recurrent units.
+
+    Attributes:
+      vocabulary: Number of different tokens.
+      width: Dimension of the embedding; the state is twice as wide.
+    """
+
+    vocabulary: int
+    width: int = 32
+
+    @nn.compact
+    def __call__(self, tokens: jax.Array, train: bool = False) -> jax.Array:
+        """Maps integers `[batch, length]` to logits `[batch, length, vocabulary]`."""
+        x = nn.Embed(self.vocabulary, self.width)(tokens)
+        states: Any = nn.RNN(nn.GRUCell(2 * self.width))(x)
+        return nn.Dense(self.vocabulary)(states)
 
 
 MODELS: dict[str, Callable[[int], nn.Module]] = {

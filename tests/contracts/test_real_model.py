@@ -44,11 +44,12 @@ def in_one_job(tx):
     return jax.tree.map(lambda x: x[0], jax.device_get(models))
 
 
-def on_sites(recipe):
+def on_sites(recipe, period=10):
     optimizer = real_model.recipe(recipe)
     step = jax.jit(functools.partial(take_step, optimizer))
-    outer = "average" if recipe == "sgd" else "adaptive"  # as the manual advises
-    options = {"period": 10, "num_steps": STEPS, "quorum": WORKERS, "outer": outer}
+    options = {"period": period, "num_steps": STEPS, "quorum": WORKERS}
+    if period and recipe == "sgd":
+        options["outer"] = "average"  # as the manual advises
 
     def train(folder, i):
         with dj.sites.Site(START, folder, overlap=False, poll=0.02, **options) as site:
@@ -76,6 +77,7 @@ METHODS = {
     "ratio 200": functools.partial(with_send_less, ratio=200),
     "different_data": functools.partial(with_send_less, ratio=30, different_data=True),
     "sites": on_sites,
+    "streaming sites": functools.partial(on_sites, period=None),
     "streaming": functools.partial(with_streaming, ratio=30),
     "streaming 200": functools.partial(with_streaming, ratio=200),
     "streaming, different_data": functools.partial(

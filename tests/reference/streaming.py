@@ -56,7 +56,7 @@ def outer_step(z, m, d, rho, period, remaining, shortening):
     changed = np.where(d == 0, 0, z)
     parallel = changed * (d @ changed) / ((changed @ changed) or 1)
     delta = max(rho, 1 / 3) if d @ changed > 0 else 1
-    m = (1 - a) * m + a / period * (min(1 / rho, 5) - 1) * (d - parallel)
+    m = (1 - a) * m + a / period * (min(1 / rho, 3.5) - 1) * (d - parallel)
     return z - (d - parallel) - delta * parallel - phi * period * m, m
 
 

@@ -21,8 +21,9 @@ def server(tmp_path):
         yield started
 
 
-def test_one_model_on_a_folder(tmp_path):
-    assert failures.passed(0, 1, tmp_path, None) == 1
+@pytest.mark.parametrize("period", [None, 10])
+def test_one_model_on_a_folder(period, tmp_path):
+    assert failures.passed(0, 1, tmp_path, None, period=period) == 1
 
 
 def test_one_model_on_the_recipes_server(server, tmp_path):

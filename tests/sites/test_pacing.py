@@ -17,6 +17,7 @@ PURE = (
     "decentral_jax.sites._protocol.",
     "enum.",
     "hashlib.",
+    "itertools.",
     "logging.",
     "math.",
     "random.",

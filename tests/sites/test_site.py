@@ -25,7 +25,7 @@ from decentral_jax.sites import _files, _plan
 from decentral_jax.sites._arrays import _layout, _scratch
 from decentral_jax.sites._protocol import _pacing
 from decentral_jax.sites._protocol._requests import Create, Exists, Get
-from decentral_jax.sites._runtime import _background, _store
+from decentral_jax.sites._runtime import _periodic_background, _store
 
 Site = functools.partial(dj.sites.Site, poll=0.005, overlap=False)
 RANDOM = np.random.default_rng(0)
@@ -110,9 +110,9 @@ def test_half_of_the_steps_during_an_exchange_is_kept(
     tmp_path, small_files, monkeypatch
 ):
     """Here, each result arrives as late as it can: after the next period."""
-    is_done = _background.Background.is_done
+    is_done = _periodic_background.PeriodicBackground.is_done
     monkeypatch.setattr(
-        _background.Background,
+        _periodic_background.PeriodicBackground,
         "is_done",
         lambda self, seconds=0: bool(seconds) and is_done(self, seconds),
     )

@@ -78,8 +78,8 @@ class IdleRows:
         logger.warning(
             "the outer momentum has multiplied entries of %r that this site does not "
             "train, such as unused rows, by %.2f so far, and goes on: if they must "
-            "keep their values, give Site only the rows that are trained, or begin a "
-            'run with outer="average"',
+            "keep their values, begin a run without a period, or one with "
+            'outer="average"',
             self._names[leaf] or "params",
             self._factors[leaf],
         )

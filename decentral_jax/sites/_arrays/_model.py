@@ -8,6 +8,7 @@ from typing import Any
 import jax.numpy as jnp
 import numpy as np
 
+from decentral_jax.sites import _files as files
 from decentral_jax.sites import _format1
 from decentral_jax.sites._arrays import _pieces
 from decentral_jax.sites._arrays._layout import SECTION, Layout, Piece
@@ -68,14 +69,13 @@ class Mean:
 
 
 class CommonModel:
-    """The state that all sites share; see `_log.Model`.
+    """The state that the sites of a run with a period share; see `_log.Model`.
 
     Args:
       settings: The fields of the manifest.
     """
 
     def __init__(self, settings: dict[str, Any]):
-        _pieces.cpu()  # raises now, and not after a period of training
         self._settings = settings
         self._leaves = list(settings["leaves"].values())
         self.layout = Layout([math.prod(x["shape"]) for x in self._leaves])
@@ -87,6 +87,15 @@ class CommonModel:
         self._momentum = np.full(self.layout.size, 0, FLOAT)
         self._fade = 0.0  # share of the momentum in the last outer step
         self._spare_file: Scratch | None = self.filled_file()  # for the next mean
+
+    @property
+    def fragments(self) -> list["CommonModel"]:
+        """Each round exchanges the whole model."""
+        return [self]
+
+    @property
+    def most_unmerged(self) -> int:
+        return files.MOST_UNMERGED
 
     def filled_file(self) -> Scratch:
         """Returns a file of zeros, by the numbers of the pieces.

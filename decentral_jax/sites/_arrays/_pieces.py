@@ -38,7 +38,7 @@ def cpu() -> Any:
 
 
 @contextlib.contextmanager
-def _on_host() -> Iterator[None]:
+def on_host() -> Iterator[None]:
     """Computes on the CPU, also where the user has set a mesh or a transfer guard."""
     with jax.set_mesh(None), jax.default_device(cpu()), jax.transfer_guard("allow"):
         yield
@@ -63,14 +63,14 @@ def compress(
     change: np.ndarray, residual: np.ndarray
 ) -> tuple[Payload, np.ndarray, float]:
     """Returns the payload, the new residual, and the change's squared norm."""
-    with _on_host():
+    with on_host():
         payload, residual, norm = jax.device_get(_compress(change, residual))
     return payload, residual, float(norm)
 
 
 def weighted_sum(size: int, terms: Sequence[tuple[float, Payload]]) -> np.ndarray:
     """Returns the sum of decoded payloads, each times its share."""
-    with _on_host():
+    with on_host():
         total = jax.device_put(np.zeros(size, FLOAT))
         for share, payload in terms:
             total = _add(total, payload, np.float32(share))
@@ -79,7 +79,7 @@ def weighted_sum(size: int, terms: Sequence[tuple[float, Payload]]) -> np.ndarra
 
 def sums(mean: np.ndarray, params: np.ndarray) -> np.ndarray:
     """Returns `projection_sums`, and the squared norm of the mean."""
-    with _on_host():
+    with on_host():
         return np.asarray(_sums(mean, params))
 
 
@@ -101,7 +101,7 @@ def outer_step(
 ) -> tuple[np.ndarray, np.ndarray]:
     """Returns the step and the new momentum."""
     numbers = jax.tree.map(np.float32, (sums_of_leaf[:2], rule))
-    with _on_host():
+    with on_host():
         return jax.device_get(_outer_step(mean, momentum, params, *numbers))
 
 

@@ -35,27 +35,19 @@ class Mean(Protocol):
         ...
 
     def add_merged(self, part: int, body: Body) -> None:
-        """Takes a result of `Model.merge`."""
+        """Takes a result of `Fragment.merge`."""
         ...
 
 
-class Model(Protocol):
-    """The common model and the state of its outer step."""
+class Fragment(Protocol):
+    """What one round exchanges of the common model."""
 
     part_bytes: list[int]  # length of each part of a change
     merged_bytes: list[int]  # and of the mean of many changes
-    section_bytes: int  # at most
 
-    def new_sections(self) -> Sections:
-        """Returns room for a model, which is empty."""
-        ...
-
-    def dump(self) -> Sections:
-        """Returns a copy of the state."""
-        ...
-
-    def load(self, sections: Sections) -> None:
-        """Replaces the state by such a copy, or by a first model."""
+    @property
+    def most_unmerged(self) -> int:
+        """With more changes, sites download their mean, and not each of them."""
         ...
 
     def is_finite(self, part: int, body: Body) -> bool:
@@ -74,6 +66,29 @@ class Model(Protocol):
 
     def apply(self, changes: Sequence[Change], mean: Any, step: int) -> None:
         """Takes the outer step with a whole mean, for a round that ends at a step."""
+        ...
+
+
+class Model(Protocol):
+    """The common model and the state of its outer step."""
+
+    section_bytes: int  # at most
+
+    @property
+    def fragments(self) -> Sequence[Fragment]:
+        """The parts of the model that take turns; with a period, there is one."""
+        ...
+
+    def new_sections(self) -> Sections:
+        """Returns room for a model, which is empty."""
+        ...
+
+    def dump(self, *, momentum: bool = True) -> Sections:
+        """Returns a copy of the state."""
+        ...
+
+    def load(self, sections: Sections) -> None:
+        """Replaces the state by such a copy, or by a first model."""
         ...
 
 
@@ -96,13 +111,24 @@ class Follower:
 
     def __init__(self, manifest: bytes, model: Model, poll: float):
         self.model = model
-        self.position = Position(0, 0, files.digest_of(manifest), [])
-        self._first = parse_manifest(manifest)["first"]
+        fields = parse_manifest(manifest)
+        at_step = len(model.fragments) if fields["format"] > 1 else None
+        self.position = Position(0, 0, files.digest_of(manifest), [], at_step)
+        self._first = fields["first"]
         self._poll = poll
+        self._replay_unit = 1  # how many times rarer snapshots are than in format 1
         self._downloaded: dict[str, bytes] = {}  # files of the present round, by key
         self._under_way: set[str] = set()  # keys of downloads
         self._sound: set[tuple[str, str]] = set()  # keys and digests of checked parts
         self._mean: _PartialMean | None = None  # of the present round
+
+    @property
+    def _fragment(self) -> Fragment:
+        """The fragment of the present round."""
+        return self._fragment_of(self.position.round)
+
+    def _fragment_of(self, number: int) -> Fragment:
+        return self.model.fragments[number % len(self.model.fragments)]
 
     def start(self, guess: Sections) -> Steps[None]:
         """Loads the run's present model; `guess` may have sections of its first one."""
@@ -119,7 +145,7 @@ class Follower:
         """Applies all records that exist."""
         start = self.position.round
         while (content := (yield from self._get_record())) is not None:
-            if self.position.round - start >= LONG_REPLAY:
+            if self.position.round - start >= LONG_REPLAY * self._replay_unit:
                 start = self.position.round
                 logger.warning(
                     "this site still replays old rounds, now round %d. If its link is "
@@ -140,13 +166,11 @@ class Follower:
                 f"{files.record_key(number)} does not continue the rounds before it, "
                 "so files of two runs are mixed: start a new run at an empty address."
             )
-        is_merged = len(record.changes) > files.MOST_UNMERGED
+        is_merged = len(record.changes) > self._fragment.most_unmerged
         apply = self._apply_merged if is_merged else self._apply_changes
         for _ in range(TRIES):
             if (yield from apply(record)):
-                sites = [change.site for change in record.changes.values()]
-                digest = files.digest_of(content)
-                self._move_to(Position(number + 1, record.step, digest, sites))
+                self._move_to(self._after(record, files.digest_of(content)))
                 return record
             # Changes are deleted only after a later snapshot has been written.
             if (yield from self._load_later_snapshot()):
@@ -157,6 +181,14 @@ class Follower:
             "is no later snapshot: restore it from a copy, or start this site again "
             "when a running one has written a snapshot."
         )
+
+    def _after(self, record: Record, digest: str) -> Position:
+        """Returns the position that includes the present round's record."""
+        number, step, _, _, at_step = self.position
+        if at_step is not None:
+            at_step = at_step + 1 if record.step == step else 1
+        sites = [change.site for change in record.changes.values()]
+        return Position(number + 1, record.step, digest, sites, at_step)
 
     def _move_to(self, position: Position) -> None:
         self.position = position
@@ -189,16 +221,17 @@ class Follower:
 
     @property
     def _max_change_bytes(self) -> int:
-        return files.MAX_SEAL_BYTES + files.DIGEST_BYTES * len(self.model.part_bytes)
+        parts = len(self._fragment.part_bytes)
+        return files.MAX_SEAL_BYTES + files.DIGEST_BYTES * parts
 
     def _get_part(self, site: str, part: int, digest: str) -> Steps[bytes | None]:
         """Returns a part of a change; None if it is missing, and b"" if unsound."""
         key = files.part_key(self.position.round, site, part)
-        length = self.model.part_bytes[part]
+        length = self._fragment.part_bytes[part]
         if (key, digest) in self._sound:
             return self._downloaded[key]
         if body := (yield from self._verified(key, digest, length)):
-            if not (len(body) == length and self.model.is_finite(part, body)):
+            if not (len(body) == length and self._fragment.is_finite(part, body)):
                 return b""
             self._sound.add((key, digest))
         return body
@@ -226,7 +259,7 @@ class Follower:
     def _mean_of(self, weights: list[float]) -> _PartialMean:
         """Returns the round's mean, and begins it anew if the weights are others."""
         if self._mean is None or self._mean.weights != weights:
-            self._mean = _PartialMean(weights, self.model.new_mean(weights), {})
+            self._mean = _PartialMean(weights, self._fragment.new_mean(weights), {})
         return self._mean
 
     def _add(self, weights: list[float], part: int, bodies: list[bytes]) -> Steps[None]:
@@ -253,7 +286,8 @@ class Follower:
             if not failed:
                 yield from self._add(weights, part, bodies)
 
-        yield Together([add(k) for k in range(len(self.model.part_bytes))], width=4)
+        parts = range(len(self._fragment.part_bytes))
+        yield Together([add(k) for k in parts], width=4)
         return failed
 
     def _apply_changes(self, record: Record) -> Steps[bool]:
@@ -263,7 +297,8 @@ class Follower:
         digests = yield from self._digests_of_parts(record)
         if digests is None or (yield from self._average(weights, digests)):
             return False
-        self.model.apply(changes, self._mean_of(weights).mean, record.step)
+        mean = self._mean_of(weights).mean
+        yield Compute(lambda: self._fragment.apply(changes, mean, record.step))
         return True
 
     # Means of many changes
@@ -271,26 +306,28 @@ class Follower:
     def _apply_merged(self, record: Record) -> Steps[bool]:
         """Takes the outer step, and adds sites with damaged parts to `left_out`."""
         merged = [x for x in (yield from self._collect_merged(record)) if x]
-        if len(merged) < len(self.model.part_bytes):
+        if len(merged) < len(self._fragment.part_bytes):
             return False
         changes = [*record.changes.values()]
-        mean = self.model.new_mean([change.weight for change in changes])
+        mean = self._fragment.new_mean([change.weight for change in changes])
         for part, (header, body) in enumerate(map(files.unseal, merged)):
             mean.add_merged(part, body)
             record.left_out.update(dict.fromkeys(header["without"], "partly damaged"))
-        self.model.apply(changes, mean, record.step)
+        yield Compute(lambda: self._fragment.apply(changes, mean, record.step))
         return True
 
     def _collect_merged(self, record: Record) -> Steps[list[bytes | None]]:
         """Returns the results of `_merged` for each part."""
-        parts = range(len(self.model.part_bytes))
+        parts = range(len(self._fragment.part_bytes))
         return (yield Together([self._merged(record, k) for k in parts], width=2))
 
-    def _merged(self, record: Record, part: int) -> Steps[bytes | None]:
+    def _merged(
+        self, record: Record, part: int, *, looks_first: bool = True
+    ) -> Steps[bytes | None]:
         """Reads a part of the mean, or computes it; None if changes are missing."""
         key = files.merged_key(self.position.round, part)
-        limit = self.model.merged_bytes[part] + files.MAX_SEAL_BYTES
-        content = yield Get(key, limit)
+        limit = self._fragment.merged_bytes[part] + files.MAX_SEAL_BYTES
+        content = (yield Get(key, limit)) if looks_first else None
         if content is None and (own := (yield from self._merge(record, part))):
             content = yield from self._publish(key, own, limit)
         if content is None or files.is_intact(content):
@@ -309,7 +346,8 @@ class Follower:
         if None in bodies:
             return None
         without = [site for site, body in zip(digests, bodies, strict=True) if not body]
-        mean = self.model.merge([*record.changes.values()], part, bodies)
+        changes = [*record.changes.values()]
+        mean = yield Compute(lambda: self._fragment.merge(changes, part, bodies))
         return files.seal({"without": without}, mean)
 
     def _publish(self, key: str, content: bytes, max_bytes: int) -> Steps[bytes]:
@@ -337,8 +375,8 @@ class Follower:
         """Loads the snapshot before a round, unless it is incomplete or damaged."""
         try:
             header, body = files.unseal(content)
-            position = Position(**header)
-        except (ValueError, TypeError):
+            position = files.from_fields(Position, header)
+        except (ValueError, TypeError, AttributeError):
             return False
         folder, digests = files.of_round("sections", number), files.split_digests(body)
         if position.round == number and (yield from self._load(folder, digests, guess)):

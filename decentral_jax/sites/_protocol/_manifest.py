@@ -30,10 +30,16 @@ def parse_manifest(content: bytes) -> dict[str, Any]:
             f"{files.MANIFEST} at this address is not that of a run of sites: pass the "
             "address of a run, or an empty folder or prefix for a new one."
         ) from None
-    if number != files.FORMAT:
+    if number not in files.FORMATS:
         raise ValueError(
             f"the run has format {number!r}, and this version of decentral_jax reads "
-            f"format {files.FORMAT}: install the version that has written it."
+            f"formats up to {files.FORMATS[-1]}: install the version that has written "
+            "it."
+        )
+    if required := manifest.get("requires"):
+        raise ValueError(
+            f"the run requires {required!r}, which this version of decentral_jax "
+            "lacks: install the version that has written it."
         )
     return manifest
 
@@ -65,7 +71,8 @@ def agree_on_manifest(
         # The model comes first, so that no manifest names one that does not exist.
         digests = digests_of(first)
         yield from upload_sections(site, "first", first, digests, poll)
-        fields = {"format": files.FORMAT, **settings, "first": digests}
+        number = 2 if settings["period"] is None else 1
+        fields = {"format": number, **settings, "first": digests}
         content = yield from decide(files.MANIFEST, files.to_json(fields), poll)
         unused = set(digests) - set(parse_manifest(content)["first"])
         yield Together([delete(f"first/{digest}") for digest in sorted(unused)])

@@ -4,13 +4,11 @@ A round is decided by whoever first creates its record. Everyone reads that reco
 and obeys it, so clocks and late listings affect only who is in it.
 """
 
-import dataclasses
 import math
 import random
 import statistics
-import struct
 from collections.abc import Iterable, Iterator
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from decentral_jax.sites import _files as files
 from decentral_jax.sites._files import Change, Record
@@ -24,7 +22,7 @@ from decentral_jax.sites._protocol._requests import (
     Steps,
     Together,
 )
-from decentral_jax.sites._protocol._transfers import Sections, decide, upload
+from decentral_jax.sites._protocol._transfers import decide, upload
 
 # A change is left out if it is this many times longer than the median one, both per
 # step, by which progress grows, and per root of the steps, by which noise grows.
@@ -32,10 +30,7 @@ OUTLIER = 20.0
 # Parts that are on their way at once. Each transfer is slow while the other direction
 # delays its ACKs, but too many of them overflow a router's queue.
 UPLOADS = 16
-DOWNLOADS = 16
-# Most seconds between two looks for work within a site, which cost no request.
-IDLE_PAUSE = 0.2
-WEIGHT = "<d"  # the content of the notice that a site is ready
+DOWNLOADS = 8  # merged parts, in each of two lanes
 
 
 class Timing(NamedTuple):
@@ -54,23 +49,13 @@ class Compressor(Protocol):
         ...
 
 
-@dataclasses.dataclass
-class _Progress:
-    """What the parts of one exchange tell each other."""
-
-    changes: dict[str, bytes]  # the files of the changes, by site
-    wanted: list[tuple[str, int]]  # keys and lengths of new parts; the next is the last
-    likely: list[str]  # the sites of the record, if all are ready and nothing fails
-    is_waiting: bool = True  # whether it is still open which changes count
-
-
 class Member(Follower):
-    """A site's side of the protocol.
+    """What a site does in the protocol, with or without a period.
 
     Args:
       site: A name that no other site has, or has had, in this run.
       manifest: Content of the run's manifest.
-      model: Its state does not matter; `join` replaces it.
+      model: Its state does not matter; `start` replaces it.
       timing: When to propose a record.
     """
 
@@ -78,41 +63,13 @@ class Member(Follower):
         super().__init__(manifest, model, timing.poll)
         self.site = site
         self._timing = timing
-
-    def join(self, guess: Sections) -> Steps[None]:
-        """Loads the present model. Only in the first round do others wait for it."""
-        yield from self.start(guess)
-        if self.position.round == 0:
-            yield from self._notify("joins")
+        # Whether the present round's record is new, so that nothing is merged yet.
+        self._has_awaited_record = False
 
     def leave(self) -> Steps[None]:
         """Tells the others not to wait, also if an exchange was under way."""
         for number in self.position.round, self.position.round + 1:
             yield Create(files.site_key(number, self.site, "leaves"), b"")
-
-    def others_are_ready(self) -> Steps[bool]:
-        """Returns whether a quorum has ended its local steps of this round."""
-        names = yield from self._list("changes")
-        return len(_sites(names, "ready")) >= self._timing.quorum
-
-    def contribute(self, change: Change, compress: Compressor) -> Steps[Record]:
-        """Offers a change, and returns the record of its round, with or without it.
-
-        It fills in `previous` and `squared_norm`. Afterward, the model is the run's
-        present one.
-        """
-        content = yield from self._get_record()
-        if content is None:
-            # With the weights, the others can average parts as soon as these arrive.
-            yield from self._notify("ready", struct.pack(WEIGHT, change.weight))
-            record = yield from self._take_part(change, compress)
-        else:
-            record = yield from self._follow(content)
-        yield from self.catch_up()
-        # Without this notice, a site that is a little late would always be late.
-        if self.site not in self.position.sites:
-            yield from self._notify("joins")
-        return record
 
     def finish(self) -> Steps[None]:
         """Replaces the model by this round's snapshot, so that all have its bits."""
@@ -129,103 +86,56 @@ class Member(Follower):
     def _notify(self, notice: str, content: bytes = b"") -> Steps[None]:
         yield Create(files.site_key(self.position.round, self.site, notice), content)
 
-    def _take_part(self, change: Change, compress: Compressor) -> Steps[Record]:
-        """Uploads, downloads, and decodes at the same time."""
-        number, progress = self.position.round, _Progress({}, [], [])
+    @property
+    def _base(self) -> str:
+        """What a change of the present round must have as `previous`."""
+        return self.position.digest
 
-        def exchange() -> Steps[Record]:
-            delivery = self._deliver(change, compress, progress.changes)
-            _, content = yield Together([delivery, self._await(progress)])
-            return (yield from self._follow(content))
+    @property
+    def _pause(self) -> float:
+        """Seconds between two questions to the store during an exchange."""
+        return self._poll
 
-        def download_ahead() -> Steps[None]:
-            pauses = _pauses(IDLE_PAUSE)
-            while self.position.round == number:
-                if not progress.wanted:
-                    yield Sleep(next(pauses))
-                    continue
-                key, length = progress.wanted.pop()
-                if key not in self._under_way:
-                    yield from self._download(key, length)
+    @property
+    def _merging_grace(self) -> float:
+        """Seconds without a merged part, after which a site merges the missing ones."""
+        return self._timing.grace
 
-        def average_ahead() -> Steps[None]:
-            pauses = _pauses(IDLE_PAUSE)
-            while progress.is_waiting:
-                yield from self._average_ahead(progress)
-                yield Sleep(next(pauses))
-
-        count = min(DOWNLOADS, len(self.model.part_bytes))
-        parts = [exchange(), average_ahead(), *(download_ahead() for _ in range(count))]
-        record, *_ = yield Together(parts, width=len(parts))
-        return record
+    def _mergers(self, record: Record) -> list[str]:
+        """Returns the sites that take the parts of a round's mean in turn."""
+        return [change.site for change in record.changes.values()]
 
     def _deliver(
-        self, change: Change, compress: Compressor, changes: dict[str, bytes]
-    ) -> Steps[None]:
-        """Uploads the parts of a change, then its own file, and adds that to these."""
-        number = self.position.round
+        self, number: int, change: Change, compress: Compressor
+    ) -> Steps[bytes]:
+        """Uploads the parts of a change for a round, then its file; returns that."""
+
+        def write(key: str, content: bytes) -> Steps[None]:
+            if number == self.position.round:
+                self._downloaded[key] = content
+            yield from upload(key, content, self._poll)
 
         def send(part: int) -> Steps[tuple[str, float]]:
-            key = files.part_key(number, self.site, part)
             body, squared_norm = yield Compute(lambda: compress(part))
-            self._downloaded[key] = body
-            yield from upload(key, body, self._poll)
+            yield from write(files.part_key(number, self.site, part), body)
             return files.digest_of(body), squared_norm
 
-        parts = range(len(self.model.part_bytes))
+        parts = range(len(self._fragment_of(number).part_bytes))
         sent = yield Together([send(k) for k in parts], UPLOADS)
         digests, norms = zip(*sent, strict=True)
-        change = change._replace(previous=self.position.digest, squared_norm=sum(norms))
-        content = files.seal(change._asdict(), files.join_digests(digests))
-        key = files.site_key(number, self.site, "change")
-        yield from upload(key, content, self._poll)
-        changes[self.site] = self._downloaded[key] = content
-
-    def _await(self, progress: _Progress) -> Steps[bytes]:
-        """Returns the record of the round, and proposes one when it is time.
-
-        That is when this site and a quorum have delivered, and either all expected
-        sites have, or the grace time has passed since.
-        """
-        quorum, grace, poll = self._timing
-        changes, senders = progress.changes, {self.site, *self.position.sites}
-        deadline, pauses = math.inf, _pauses(poll)
-        now = yield Sleep(0.0)
-        while True:
-            questions: list[Steps[Any]] = [self._get_record(), self._list("changes")]
-            if len(senders) <= files.MOST_UNMERGED and len(progress.wanted) < DOWNLOADS:
-                questions.append(self._look(senders, progress.wanted))
-            content, names, *_ = yield Together(questions)
-            if content is not None:
-                progress.is_waiting = False
-                return content
-            unread = _sites(names, "change") - {self.site, *changes}
-            yield Together([self._read_change(x, changes) for x in sorted(unread)])
-            expected = {*self.position.sites, *_sites(names, "joins")}
-            expected -= _sites(names, "leaves")
-            missing, ready = expected - changes.keys(), _sites(names, "ready")
-            senders = expected | ready
-            is_likely = senders == ready and len(ready) <= files.MOST_UNMERGED
-            progress.likely = sorted(ready) if is_likely else []
-            if self.site in changes and len(changes) >= quorum:
-                deadline = min(deadline, now + (grace if missing else 0.0))
-            if now >= deadline:
-                progress.is_waiting = False
-                record = yield from self._proposal(dict(changes), missing)
-                turn = sorted(changes).index(self.site)
-                return (yield from self._decide(record, turn))
-            # While this site uploads, so do the others, and new parts appear quickly.
-            longest = poll if self.site in changes else poll / 3
-            now = yield Sleep(min(next(pauses), longest))
+        header = files.fields_of(change._replace(squared_norm=sum(norms)))
+        content = files.seal(header, files.join_digests(digests))
+        yield from write(files.site_key(number, self.site, "change"), content)
+        return content
 
     def _list(self, kind: str) -> Steps[list[str]]:
         """Returns the names in a folder of the present round."""
         return (yield List(files.of_round(kind, self.position.round)))
 
-    def _decide(self, proposal: Record, turn: int) -> Steps[bytes]:
+    def _decide(self, proposal: Record, turn: int, spacing: float) -> Steps[bytes]:
         """Returns the round's record. Sites propose in turns, to spare the store."""
         now = yield Sleep(0.0)
-        own_turn, pauses = now + turn * self._poll, _pauses(self._poll / 5)
+        own_turn, pauses = now + turn * spacing, pauses_up_to(spacing / 5)
         while now < own_turn:
             if (content := (yield from self._get_record())) is not None:
                 return content
@@ -239,38 +149,6 @@ class Member(Follower):
         if content is not None:
             changes[site] = content
 
-    def _look(self, sites: set[str], wanted: list[tuple[str, int]]) -> Steps[None]:
-        """Sets `wanted` to the new parts of these sites."""
-        number, names = self.position.round, (yield from self._list("parts"))
-        listed = {f"{files.of_round('parts', number)}/{name}" for name in names}
-        new = listed - self._downloaded.keys()
-        wanted[:] = [
-            (key, length)
-            for part, length in reversed([*enumerate(self.model.part_bytes)])
-            for site in sorted(sites)
-            if (key := files.part_key(number, site, part)) in new
-        ]
-
-    def _average_ahead(self, progress: _Progress) -> Steps[None]:
-        """Averages the parts that are here, in case the record lists the likely sites.
-
-        Nothing is checked yet. What turns out to be wrong is averaged again.
-        """
-        number, size = self.position.round, struct.calcsize(WEIGHT)
-        sites = progress.likely
-        keys = [files.site_key(number, site, "ready") for site in sites]
-        notices = yield Together([self._download(key, size) for key in keys])
-        if not sites or any(len(notice or b"") != size for notice in notices):
-            return
-        weights = [struct.unpack(WEIGHT, notice)[0] for notice in notices]
-        if not all(0 <= weight < math.inf for weight in weights):
-            return
-        for part, length in enumerate(self.model.part_bytes):
-            keys = [files.part_key(number, site, part) for site in sites]
-            bodies = [self._downloaded.get(key, b"") for key in keys]
-            if progress.is_waiting and all(len(body) == length for body in bodies):
-                yield from self._add(weights, part, bodies)
-
     def _proposal(self, contents: dict[str, bytes], missing: set[str]) -> Steps[Record]:
         """Returns a record that lists the sound changes among these."""
         changes, digests, left_out, step = {}, {}, {}, self.position.step
@@ -282,8 +160,8 @@ class Member(Follower):
                 left_out[site] = "damaged"
                 continue
             digests[site] = files.split_digests(body)
-            fits = len(digests[site]) == len(self.model.part_bytes)
-            if not fits or change[:2] != (site, self.position.digest):
+            fits = len(digests[site]) == len(self._fragment.part_bytes)
+            if not fits or change[:2] != (site, self._base):
                 left_out[site] = "of another model"
                 continue
             # Even the steps of diverged sites count, so that their loops end.
@@ -300,7 +178,7 @@ class Member(Follower):
             if site not in left_out
         }
         # Of many changes, nobody reads all parts: whoever merges one checks it.
-        if len(sound) <= files.MOST_UNMERGED:
+        if len(sound) <= self._fragment.most_unmerged:
             of_sound = {x.site: digests[x.site] for x in sound.values()}
             weights = [change.weight for change in sound.values()]
             damaged = yield from self._average(weights, of_sound)
@@ -308,43 +186,66 @@ class Member(Follower):
         listed = {key: x for key, x in sound.items() if x.site not in left_out}
         return Record(self.position.digest, step, listed, left_out, sorted(missing))
 
-    def _collect_merged(self, record: Record) -> Steps[list[bytes | None]]:
-        """Merges this site's parts, and waits for the others'.
-
-        The listed sites take the parts in turn. When no part has come for the grace
-        time, each site merges those that are still missing.
-        """
-        sites = [change.site for change in record.changes.values()]
-        number, parts = self.position.round, range(len(self.model.part_bytes))
-        folder = files.of_round("merged", number)
-        merged: dict[int, bytes | None] = {}
-
-        def collect(wanted: list[int], width: int) -> Steps[None]:
-            reads = [self._merged(record, k) for k in wanted]
-            merged.update(zip(wanted, (yield Together(reads, width)), strict=True))
-
+    def _own_parts(self, mergers: list[str]) -> list[int]:
+        """Returns the parts of the present round that this site merges."""
+        number, parts = self.position.round, range(len(self._fragment.part_bytes))
         # With fewer parts than sites, the work moves on from round to round.
-        own = [k for k in parts if sites[(k + number) % len(sites)] == self.site]
-        yield from collect(own, width=2)
-        now = last_arrival = yield Sleep(0.0)
-        while missing := [k for k in parts if k not in merged]:
-            names = set((yield List(folder)))
-            if listed := [k for k in missing if str(k) in names]:
-                yield from collect(listed, width=8)
-                now = last_arrival = yield Sleep(0.0)
-            elif now - last_arrival >= self._timing.grace:
-                # In its own order, a site finds most parts done by the others.
-                random.Random(self.site).shuffle(missing)
-                yield from collect(missing, width=1)
-            else:
-                now = yield Sleep(self._poll)
+        return [k for k in parts if mergers[(k + number) % len(mergers)] == self.site]
+
+    def _collect_merged(self, record: Record) -> Steps[list[bytes | None]]:
+        """Merges this site's parts, and meanwhile reads those of the others.
+
+        When no part has come for the grace time, each site merges the missing ones.
+        """
+        parts = range(len(self._fragment.part_bytes))
+        folder = files.of_round("merged", self.position.round)
+        own = self._own_parts(self._mergers(record))
+        merged: dict[int, bytes | None] = {}
+        waiting = [k for k in parts if k not in own]  # that are not seen yet
+        listed: list[int] = []  # that are seen, and not asked for yet
+
+        def collect(part: int, *, looks_first: bool = True) -> Steps[None]:
+            merged[part] = yield from self._merged(
+                record, part, looks_first=looks_first
+            )
+
+        def merge() -> Steps[None]:
+            looks_first = not self._has_awaited_record
+            yield Together([collect(k, looks_first=looks_first) for k in own], width=4)
+
+        def watch() -> Steps[None]:
+            now = last_news = yield Sleep(0.0)
+            while waiting:
+                names = set((yield List(folder)))
+                if new := [k for k in waiting if str(k) in names]:
+                    listed.extend(new)
+                    waiting[:] = [k for k in waiting if k not in new]
+                # The others need about as long to merge as this site does.
+                if new or not merged.keys() >= set(own):
+                    last_news = now
+                elif now - last_news >= self._merging_grace:
+                    # In its own order, a site finds most parts done by the others.
+                    random.Random(self.site).shuffle(waiting)
+                    yield Together([collect(k) for k in waiting], width=1)
+                    waiting.clear()
+                now = yield Sleep(self._pause if waiting else 0.0)
+
+        def read() -> Steps[None]:
+            while listed or waiting:
+                if batch := listed[:DOWNLOADS]:
+                    del listed[:DOWNLOADS]
+                    yield Together([collect(k) for k in batch], DOWNLOADS)
+                else:
+                    yield Sleep(max(self._pause / 4, FIRST_PAUSE / 2))
+
+        yield Together([merge(), watch(), read(), read()])
         return [merged[k] for k in parts]
 
     def _publish(self, key: str, content: bytes, max_bytes: int) -> Steps[bytes]:
         return (yield from decide(key, content, self._poll, max_bytes))
 
 
-def _pauses(longest: float) -> Iterator[float]:
+def pauses_up_to(longest: float) -> Iterator[float]:
     """Yields seconds that double, until they reach the longest pause."""
     pause = FIRST_PAUSE
     while True:
@@ -352,7 +253,7 @@ def _pauses(longest: float) -> Iterator[float]:
         yield pause
 
 
-def _sites(names: Iterable[str], kind: str) -> set[str]:
+def sites_with(names: Iterable[str], kind: str) -> set[str]:
     """Returns the sites that have a file of a kind among listed names."""
     parts = (name.rpartition(".") for name in names)
     return {site for site, _, suffix in parts if suffix == kind}

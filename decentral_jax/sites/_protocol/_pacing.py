@@ -23,7 +23,7 @@ class Action(enum.Enum):
     SEND = enum.auto()
     # Start an exchange of a change without steps.
     SEND_EMPTY = enum.auto()
-    # Wait for what has been started, and pass its result to `Pacing.note_result`.
+    # Wait for what has been started, and pass its result to the pacing.
     WAIT = enum.auto()
     # Do the same, and continue from the common model, with a share of the steps that
     # `Pacing.unsent` then counts.
@@ -32,32 +32,23 @@ class Action(enum.Enum):
     DISCARD = enum.auto()
     # Start to agree with the other sites on the bits of the common model.
     AGREE = enum.auto()
+    # Wait a moment, and pass the news to `StreamingPacing.note_news`.
+    LOOK = enum.auto()
 
 
-class Pacing:
-    """Counts a site's steps, and turns events into actions.
-
-    Carry out each action before you take the next one, which may depend on its result.
-    An action that raises does not count as done. Each process of a site has its own
-    `Pacing`: they get the same events, and so take the same actions.
-
-    The arguments are those of `Site`.
+class Counter:
+    """Where a site and its run are.
 
     Attributes:
       step: The site's step counter.
       round: The number of rounds that the run had completed at the last result.
-      unsent: The number of steps that the site's next change will hold.
     """
 
-    def __init__(self, period: int, overlap: bool, step: int, num_steps: int | None):
-        self._period = period
-        self._overlap = overlap
+    def __init__(self, step: int, num_steps: int | None):
         self._num_steps = num_steps
         self.step = step
         self.round = 0
-        self.unsent = 0
         self._common_step = 0  # the run's, at the last result
-        self._is_exchanging = False
 
     @property
     def is_ahead(self) -> bool:
@@ -69,6 +60,34 @@ class Pacing:
         """Whether the site has reached the run's last step, and should finish."""
         return self._num_steps is not None and self.step >= self._num_steps
 
+    def note_position(self, rounds: int, common_step: int) -> None:
+        """Notes where the run is."""
+        self.round = rounds
+        self._common_step = common_step
+        # A site that is behind jumps ahead, so that all follow the same schedule.
+        self.step = max(self.step, common_step)
+
+
+class Pacing(Counter):
+    """Counts the steps of a site with a period, and turns events into actions.
+
+    Carry out each action before you take the next one, which may depend on its result.
+    An action that raises does not count as done. Each process of a site has its own
+    `Pacing`: they get the same events, and so take the same actions.
+
+    The arguments are those of `Site`.
+
+    Attributes:
+      unsent: The number of steps that the site's next change will hold.
+    """
+
+    def __init__(self, period: int, overlap: bool, step: int, num_steps: int | None):
+        super().__init__(step, num_steps)
+        self._period = period
+        self._overlap = overlap
+        self.unsent = 0
+        self._is_exchanging = False
+
     def note_step(self) -> None:
         """Counts a step of training."""
         self.step += 1
@@ -76,10 +95,7 @@ class Pacing:
 
     def note_result(self, rounds: int, common_step: int, has_diverged: bool) -> None:
         """Notes where the run is after joining, exchanging, or agreeing."""
-        self.round = rounds
-        self._common_step = common_step
-        # A site that is behind jumps ahead, so that all follow the same schedule.
-        self.step = max(self.step, common_step)
+        self.note_position(rounds, common_step)
         if has_diverged:
             self.unsent = 0  # these steps have continued from the diverged parameters
 

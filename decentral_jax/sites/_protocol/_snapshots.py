@@ -18,7 +18,7 @@ def write(
     """Offers a snapshot, and returns the one that counts: the first complete one."""
     folder, digests = files.of_round("sections", position.round), digests_of(sections)
     yield from upload_sections(site, folder, sections, digests, poll, width)
-    content = files.seal(position._asdict(), files.join_digests(digests))
+    content = files.seal(files.fields_of(position), files.join_digests(digests))
     return (yield from decide(files.snapshot_key(position.round), content, poll))
 
 

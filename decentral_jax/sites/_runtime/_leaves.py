@@ -5,22 +5,30 @@ others, and what they need from it, is broadcast in chunks, so that no device ho
 than its own shards and one chunk.
 """
 
+import itertools
 import json
 import math
 from collections.abc import Callable
 from typing import Any, TypeVar
 
 import jax
+import jax.numpy as jnp
 import numpy as np
+from jax import lax
 from jax.experimental import multihost_utils
 
+from decentral_jax._core.jax_private import key_value_store
 from decentral_jax._core.numbers import PyTree
 
 Value = TypeVar("Value")
+Index = tuple[slice, ...]
+Shape = tuple[int, ...]
 
 DTYPES = "float32", "bfloat16", "float16"
 CHUNK_BYTES = 2**24
 SHORT_BYTES = 64  # of an answer that takes a single broadcast
+# The first process may evaluate or save for a long time. JAX notices if it has died.
+LONGEST_WAIT_MS = 2**31 - 1
 ERRORS = OSError, ValueError, TypeError, RuntimeError
 
 
@@ -83,10 +91,83 @@ def _add(share: float, leaf: jax.Array, addend: jax.Array) -> jax.Array:
     return (share * leaf.astype(addend.dtype) + addend).astype(leaf.dtype)
 
 
+def marker(leaf: Any) -> Any:
+    """Returns a small array that is ready when a leaf is, and outlives its donation."""
+    if not isinstance(leaf, jax.Array):
+        return None
+    with jax.set_mesh(None):
+        return _first_entry(leaf.addressable_data(0))
+
+
+@jax.jit
+def _first_entry(x: jax.Array) -> jax.Array:
+    return lax.slice(x, (0,) * x.ndim, (1,) * x.ndim) * 1
+
+
+def _overlap(index: Index, shape: Shape, rows: slice) -> tuple[Index, slice] | None:
+    """Returns where a shard is in a range of its leaf's first axis, and vice versa."""
+    start, stop, _ = index[0].indices(shape[0])
+    low, high = max(start, rows.start), min(stop, rows.stop)
+    if low >= high:
+        return None
+    in_range = slice(low - rows.start, high - rows.start), *index[1:]
+    return in_range, slice(low - start, high - start)
+
+
+@jax.jit(static_argnums=2)
+def _slice(x: jax.Array, start: int, length: int) -> jax.Array:
+    return lax.dynamic_slice_in_dim(x, start, length)
+
+
+def _fetch(x: jax.Array, rows: slice) -> np.ndarray:
+    """Copies only a range of the first axis from a device."""
+    length = rows.stop - rows.start
+    # The memory of a CPU can be read where it is.
+    if length == len(x) or next(iter(x.devices())).platform == "cpu":
+        return np.asarray(x)[rows]
+    return np.asarray(_slice(x, rows.start, length))
+
+
+def add_to_rows(share: float, leaf: Any, correction: np.ndarray, start: int) -> Any:
+    """Performs `add` on a range of the first axis. With the share 0, it replaces that.
+
+    Each device works on its own shard, so nothing waits for another one.
+    """
+    with jax.set_mesh(None), jax.transfer_guard("allow"):
+        leaf = jnp.asarray(leaf)
+        rows = slice(start, start + len(np.atleast_1d(correction)))
+
+        def corrected(data: jax.Array, index: Index) -> jax.Array:
+            if not leaf.ndim:
+                return _add_at(share, data, correction, None)
+            if (found := _overlap(index, leaf.shape, rows)) is None:
+                return data
+            return _add_at(share, data, correction[found[0]], found[1].start)
+
+        if sharding_of(leaf) is None:  # and so on one device
+            return corrected(leaf, (slice(None),))
+        shards = [corrected(x.data, x.index) for x in leaf.addressable_shards]
+        return jax.make_array_from_single_device_arrays(
+            leaf.shape, leaf.sharding, shards
+        )
+
+
+@jax.jit
+def _add_at(share: float, x: jax.Array, addend: jax.Array, start: Any) -> jax.Array:
+    is_whole = x.shape == addend.shape
+    old = x if is_whole else lax.dynamic_slice_in_dim(x, start, len(addend))
+    new = _add(share, jnp.where(share == 0, 0, old), addend)
+    return new if is_whole else lax.dynamic_update_slice_in_dim(x, new, start, 0)
+
+
 class OneProcess:
     """The hosts of a site that has only one."""
 
     is_first = True
+
+    def tell_without_devices(self, answer: Callable[[], Value]) -> Value:
+        """Does what `tell` does, but does not wait for the steps that are under way."""
+        return answer()
 
     def tell(self, answer: Callable[[], Value]) -> Value:
         """Returns what a function returns in the first process, or raises its error."""
@@ -96,34 +177,51 @@ class OneProcess:
         """Returns the array that a function returns in the first process."""
         return array()
 
-    def gather(self, leaf: Any) -> np.ndarray:
-        """Returns a whole leaf in the first process. Each device sends its own part."""
-        with jax.transfer_guard("allow"):
-            if not isinstance(leaf, jax.Array) or leaf.is_fully_replicated:
-                return np.asarray(jax.device_get(leaf))
-            return self._assemble(leaf)
+    def gather(self, leaf: Any, rows: slice | None = None) -> np.ndarray:
+        """Returns a leaf, or a range of its first axis, in the first process.
 
-    def _assemble(self, leaf: jax.Array) -> np.ndarray:
-        whole = np.empty(leaf.shape, leaf.dtype)
+        Each device sends its own part.
+        """
+        with jax.set_mesh(None), jax.transfer_guard("allow"):
+            if not isinstance(leaf, jax.Array) or not (leaf.ndim and leaf.size):
+                whole = np.asarray(jax.device_get(leaf))
+                return whole[rows] if rows and whole.ndim else whole
+            rows = rows or slice(0, len(leaf))
+            if leaf.is_fully_replicated:
+                return _fetch(leaf.addressable_data(0), rows)
+            return self._assemble(leaf, rows)
+
+    def _assemble(self, leaf: jax.Array, rows: slice) -> np.ndarray:
+        whole = np.empty((rows.stop - rows.start, *leaf.shape[1:]), leaf.dtype)
         for shard in leaf.addressable_shards:
-            whole[shard.index] = shard.data
+            if found := _overlap(shard.index, leaf.shape, rows):
+                whole[found[0]] = _fetch(shard.data, found[1])
         return whole
 
 
 class Processes(OneProcess):
     """The hosts of a site of several processes, which all make the same calls."""
 
+    _sites = itertools.count()  # that this process has created
+
     def __init__(self) -> None:
         self.is_first = jax.process_index() == 0
+        self._folder = f"decentral_jax/sites/{next(self._sites)}/"
+        self._messages = 0  # through the coordinator, so far
+        self._has_messages = False  # whether the coordinator still holds some
+
+    def tell_without_devices(self, answer: Callable[[], Value]) -> Value:
+        store, key = key_value_store(), f"{self._folder}{self._messages}"
+        self._messages += 1
+        self._has_messages = True
+        if self.is_first:
+            text, failure = _encoded(answer)
+            store.key_value_set_bytes(key, text)
+            return _decoded(text, failure)
+        return _decoded(store.blocking_key_value_get_bytes(key, LONGEST_WAIT_MS), None)
 
     def tell(self, answer: Callable[[], Value]) -> Value:
-        text, failure = b"", None
-        if self.is_first:
-            try:
-                text = json.dumps([answer(), None]).encode()
-            except ERRORS as error:
-                kind = next(k for k, x in enumerate(ERRORS) if isinstance(error, x))
-                text, failure = json.dumps([str(error), kind]).encode(), error
+        text, failure = _encoded(answer) if self.is_first else (b"", None)
         start = len(text).to_bytes(4, "little") + text.ljust(SHORT_BYTES)[:SHORT_BYTES]
         start = _broadcast_bytes(start, self.is_first)
         length = int.from_bytes(start[:4], "little")
@@ -131,17 +229,18 @@ class Processes(OneProcess):
             text = _broadcast_bytes(text.ljust(length), self.is_first)
         else:
             text = start[4:]
-        value, kind = json.loads(text)
-        if kind is not None:
-            raise failure or ERRORS[kind](value)
-        return value
+        # All processes have come this far, and so have read the earlier messages.
+        if self.is_first and self._has_messages:
+            key_value_store().key_value_delete(self._folder)
+        self._has_messages = False
+        return _decoded(text, failure)
 
     def spread(self, array: Callable[[], np.ndarray], shape: Any, dtype: Any) -> Any:
         own = array() if self.is_first else np.zeros(shape, dtype)
         return _broadcast(own, self.is_first)
 
-    def _assemble(self, leaf: jax.Array) -> np.ndarray:
-        whole = super()._assemble(leaf)
+    def _assemble(self, leaf: jax.Array, rows: slice) -> np.ndarray:
+        whole = super()._assemble(leaf, rows)
         if leaf.is_fully_addressable:
             return whole
         owners: dict[str, tuple[int, Any]] = {}
@@ -149,9 +248,26 @@ class Processes(OneProcess):
             owner = device.process_index, index
             owners[str(index)] = min(owners.get(str(index), owner), owner)
         for _, (process, index) in sorted(owners.items()):
-            if process != 0:
-                whole[index] = _broadcast(whole[index], process == jax.process_index())
+            if process != 0 and (found := _overlap(index, leaf.shape, rows)):
+                is_source = process == jax.process_index()
+                whole[found[0]] = _broadcast(whole[found[0]], is_source)
         return whole
+
+
+def _encoded(answer: Callable[[], Any]) -> tuple[bytes, Exception | None]:
+    """Returns a function's result or error as a message, and the error itself."""
+    try:
+        return json.dumps([answer(), None]).encode(), None
+    except ERRORS as error:
+        kind = next(k for k, x in enumerate(ERRORS) if isinstance(error, x))
+        return json.dumps([str(error), kind]).encode(), error
+
+
+def _decoded(text: bytes, failure: Exception | None) -> Any:
+    value, kind = json.loads(text)
+    if kind is not None:
+        raise failure or ERRORS[kind](value)
+    return value
 
 
 def _broadcast_bytes(content: bytes, is_source: bool) -> bytes:

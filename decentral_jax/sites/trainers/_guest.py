@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from decentral_jax._core.numbers import PyTree
+from decentral_jax.sites._protocol._streaming_pacing import Receive
 from decentral_jax.sites._site import Site
 
 logger = logging.getLogger("decentral_jax.sites")
@@ -31,7 +32,7 @@ class Guest(Site):
 
     Attributes:
       own: The parameters for the next step, which may donate them.
-      common: The run's model after the last round, for everything else.
+      common: The run's model after a recent round, for everything else.
       has_ended: Whether `common` is the run's last model, and the site has left.
     """
 
@@ -102,6 +103,12 @@ class Guest(Site):
         params = super()._receive(params)
         self.common = self.params
         return params
+
+    def _receive_fragment(self, action: Receive, params: PyTree) -> PyTree:
+        # Copying the whole model for each fragment would stall the trainer.
+        if action.fragment == 0:
+            self.common = self.params
+        return super()._receive_fragment(action, params)
 
 
 def _too_many_steps(step: int, last_step: int) -> ValueError:

@@ -58,8 +58,8 @@ def test_schedules_jump_and_adam_does_not(inject, in_nnx, standard_promotion):
 
 
 def test_bad_arguments_are_refused_before_training(tmp_path):
-    with pytest.raises(TypeError, match="period"):
-        dj.sites.trainers.tunix(tmp_path)
+    with pytest.raises(TypeError, match="step"):
+        dj.sites.trainers.tunix(tmp_path, step=3)
     with pytest.raises(TypeError, match="quorom"):
         dj.sites.trainers.tunix(tmp_path, period=2, quorom=2)
     for step in 5, 6:

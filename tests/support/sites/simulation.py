@@ -14,6 +14,7 @@ import types
 import unittest.mock
 from typing import NamedTuple
 
+from decentral_jax.sites import _files as files
 from decentral_jax.sites._files import Change
 from decentral_jax.sites._protocol import _member, _pacing
 from decentral_jax.sites._protocol._pacing import Action, Pacing
@@ -28,7 +29,7 @@ from decentral_jax.sites._protocol._requests import (
     Sleep,
     Together,
 )
-from decentral_jax.sites._runtime._background import Background
+from decentral_jax.sites._runtime._periodic_background import PeriodicBackground
 
 PERIOD, GRACE, POLL, SNAPSHOT_ROUNDS = 4, 20.0, 1.0, 3
 # Crashes end at this time: sites that never live through a grace time end no round.
@@ -64,6 +65,14 @@ class HashModel:
         self.part_bytes, self.merged_bytes = [8] * parts, [32] * parts
         self.state = state
         self._rounding = rounding  # other processors merge to other bits
+
+    @property
+    def fragments(self):
+        return [self]
+
+    @property
+    def most_unmerged(self):
+        return files.MOST_UNMERGED
 
     def dump(self, momentum=True):
         return {0: self.state[:16], 1: self.state[16:]}
@@ -121,6 +130,7 @@ class Job:
         self._world = world
         self.letter = letter
         self.behavior = behavior
+        self.seconds_per_byte = 0.0  # of its link, for parts of changes and means
         self.waiting = None  # the program that waits for any other one to end
 
     def start(self, steps, patience=None, at=None):
@@ -146,15 +156,15 @@ class Program(NamedTuple):
 class SimulatedSite:
     """Stands for `Site`. Of its parameters, it knows only whether they are sound."""
 
-    def __init__(self, world, job, name, overlap, spoil):
+    def __init__(self, world, job, name, overlap, spoil=None):
         self._world = world
         self._job = job
         self._name = name
         self._spoil = spoil
         self.pacing = Pacing(PERIOD, overlap, 0, world.steps)
-        self.background = Background(
-            name, world.new_model(), OwnBytes(), job, world.timing
-        )
+        self.background = PeriodicBackground(name, job, world.timing)
+        self.background.model = world.new_model()
+        self.background.own = OwnBytes()
         self._discard()
 
     def join(self):
@@ -241,6 +251,8 @@ class Faults(NamedTuple):
 class World:
     """Runs sites until all have ended, and notes what each has believed."""
 
+    kind_of_site = SimulatedSite
+
     def __init__(self, seed=0, steps=40, quorum=1, faults=None, parts=2, overlap=False):
         self.random, self.faults = random.Random(seed), faults or Faults()
         self.steps, self.timing = steps, _member.Timing(quorum, GRACE, POLL)
@@ -325,11 +337,13 @@ class World:
         overlap=None,
         leaves_at=None,
         dies_at=None,
-        spoil=None,
+        seconds_per_byte=0.0,
+        **options,
     ):
         """A user's training loop."""
         overlap = self.overlap if overlap is None else overlap
-        site = SimulatedSite(self, job, name, overlap, spoil)
+        job.seconds_per_byte = seconds_per_byte
+        site = self.kind_of_site(self, job, name, overlap, **options)
         yield from site.join()
         while not site.pacing.is_at_end:
             if site.pacing.round == leaves_at:
@@ -391,11 +405,20 @@ class World:
         if isinstance(request, Idle):
             job.waiting = program
             return
-        wait = self.random.uniform(0, 0.02)
+        wait = self.random.uniform(0, 0.02) * (request != Sleep(0.0))
         wait += request.seconds if isinstance(request, Sleep) else 0
+        if job.seconds_per_byte:
+            wait += job.seconds_per_byte * self._bytes_of_arrays(request)
         if self.happens(self.faults.stall):
             wait += self.random.uniform(0, 10 * GRACE)
         self.schedule(program, self.now + wait, request)
+
+    def _bytes_of_arrays(self, request):
+        """Returns a part's bytes; a merged part counts like one of a change."""
+        if not isinstance(request, Get | Create):
+            return 0
+        is_there = isinstance(request, Create) or request.key in self.files
+        return 8 * (is_there and request.key.startswith(("parts/", "merged/")))
 
     def _answer(self, request, site):
         match request:

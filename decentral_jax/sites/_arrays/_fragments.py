@@ -1,0 +1,173 @@
+"""How a streamed model is divided, whatever its sharding. This is part of format 2.
+
+- A *slab* is a range of the first axis of a leaf, which belongs to one *fragment*.
+  Successive slabs form fragments of about equal sizes.
+- A fragment is stored as one float32 vector: its slabs, sorted by the length of their
+  blocks (see `Blocks`), and with the zeros that fill these blocks.
+- A *piece* is successive blocks of one length, on which the CPU works at once. Zeros
+  fill the last piece of each length. In a change, a piece is the planes of a `Message`,
+  then its levels. In a mean, the blocks' agreements follow, in bfloat16.
+- A *part* is a file with successive pieces.
+- A *section* is a file with successive entries of all fragments' vectors. In a
+  snapshot, those of the outer momentum follow.
+"""
+
+import collections
+import itertools
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from decentral_jax.transforms import _block_rule
+from decentral_jax.transforms._block_rule import Blocks, Rule, message_bytes
+
+MOST_FRAGMENTS = 8
+# Each round has a fixed latency, and more fragments shorten only the time of its bytes.
+# The best number grows with the root of the model's size, in units of this one.
+FRAGMENT_UNIT = 2**21
+
+
+class Sizes(NamedTuple):
+    """The numbers of the division, in entries unless they count something else."""
+
+    fragments: int
+    bits: int = _block_rule.BITS
+    shortest_row: int = _block_rule.SHORTEST_ROW
+    longest_block: int = _block_rule.LONGEST_BLOCK
+    smallest_piece: int = 2**12
+    largest_piece: int = 2**17
+    pieces: int = 32  # per fragment and length of a block, if their sizes allow that
+    # Sites share the merging by parts, so there should be as many as sites. But a small
+    # part wastes requests, and a large one takes long to repeat.
+    smallest_part: int = 2**18
+    largest_part: int = 2**24
+    parts: int = 16  # per fragment, if their sizes allow that
+    section: int = 2**20
+    most_unmerged: int = 2  # changes
+
+
+def default_numbers(shapes: Sequence[Sequence[int]]) -> dict[str, Any]:
+    """Returns the field "streaming" of the manifest of a new run."""
+    size = sum(map(math.prod, shapes))
+    # With two, a slow site can send one fragment while the other has its round.
+    count = min(max(round(math.sqrt(size / FRAGMENT_UNIT)), 2), MOST_FRAGMENTS)
+    return {"sizes": Sizes(count)._asdict(), "rule": Rule()._asdict()}
+
+
+class Slab(NamedTuple):
+    """The indices from `start` to `stop` of a leaf's first axis; a scalar has one."""
+
+    leaf: int
+    start: int
+    stop: int
+    shape: tuple[int, ...]
+    rows: int
+    row_length: int
+    length: int  # of a block
+    offset: int = 0  # in the vector of its fragment
+
+    @property
+    def blocks(self) -> int:
+        """The number of its blocks."""
+        return self.rows * math.ceil(self.row_length / self.length)
+
+    def in_vector(self, vector: np.ndarray) -> np.ndarray:
+        """Returns a view of the slab's entries, as `[rows, row_length]`."""
+        stored = vector[self.offset : self.offset + self.blocks * self.length]
+        return stored.reshape(self.rows, -1)[:, : self.row_length]
+
+
+class Piece(NamedTuple):
+    """Successive blocks in the vector of a fragment."""
+
+    offset: int
+    blocks: int
+    length: int
+
+    def in_vector(self, vector: np.ndarray) -> np.ndarray:
+        entries = vector[self.offset : self.offset + self.blocks * self.length]
+        return entries.reshape(self.blocks, self.length)
+
+    def nbytes(self, *, is_mean: bool = False) -> int:
+        return message_bytes(self.blocks, self.length, is_mean=is_mean)
+
+
+class FragmentLayout(NamedTuple):
+    """The slabs and parts of one fragment."""
+
+    slabs: list[Slab]
+    parts: list[list[Piece]]
+    size: int  # of its vector
+
+    def part_bytes(self, *, is_mean: bool = False) -> list[int]:
+        return [sum(x.nbytes(is_mean=is_mean) for x in part) for part in self.parts]
+
+
+def divide(shapes: Sequence[Sequence[int]], sizes: Sizes) -> list[FragmentLayout]:
+    """Returns the fragments of leaves; a tiny model may have fewer than planned."""
+    if sizes.bits != _block_rule.BITS:
+        raise ValueError(
+            f"the run has changes of {sizes.bits} bits, which this version of "
+            "decentral_jax cannot read: install the version that has written it."
+        )
+    by_fragment = collections.defaultdict(list)
+    entries = collections.Counter()  # by the length of a block
+    for number, slab in _slabs([tuple(x) for x in shapes], sizes):
+        by_fragment[number].append(slab)
+        entries[slab.length] += slab.blocks * slab.length
+
+    def blocks_per_piece(length: int) -> int:
+        """All pieces with blocks of one length have one shape, which compiles once."""
+        usual = entries[length] // (len(by_fragment) * sizes.pieces)
+        size = min(max(usual, sizes.smallest_piece), sizes.largest_piece)
+        return max(min(size, entries[length]) // length, 1)
+
+    counts = {length: blocks_per_piece(length) for length in entries}
+    return [_layout(slabs, counts, sizes) for slabs in by_fragment.values()]
+
+
+def _slabs(shapes: list[tuple[int, ...]], sizes: Sizes) -> Iterator[tuple[int, Slab]]:
+    """Yields the slabs, each after the number of its fragment."""
+    total, done = sum(map(math.prod, shapes)), 0
+    for leaf, shape in enumerate(shapes):
+        size = math.prod(shape)
+        if not size:
+            continue
+        blocks = Blocks.of(shape, sizes.shortest_row, sizes.longest_block)
+        length = shape[0] if shape else 1
+        # A leaf can be cut where an index of its first axis begins a block.
+        unit = blocks.length if len(shape) == 1 else 1 if blocks.rows > 1 else length
+        unit_size, units = size // length * unit, math.ceil(length / unit)
+        # Each unit belongs to the fragment in which its middle lies.
+        middles = done + np.minimum((np.arange(units) + 0.5) * unit_size, size - 0.5)
+        numbers = (middles * sizes.fragments // total).astype(int)
+        starts = [0, *(np.flatnonzero(np.diff(numbers)) + 1).tolist(), units]
+        for first, end in itertools.pairwise(starts):
+            start, stop = first * unit, min(end * unit, length)
+            own_shape = (stop - start, *shape[1:]) if shape else ()
+            rows, row_length = 1, math.prod(own_shape)
+            if blocks.rows > 1:
+                rows, row_length = row_length // shape[-1], shape[-1]
+            slab = Slab(leaf, start, stop, own_shape, rows, row_length, blocks.length)
+            yield int(numbers[first]), slab
+        done += size
+
+
+def _layout(slabs: list[Slab], counts: dict[int, int], sizes: Sizes) -> FragmentLayout:
+    placed, pieces, size = [], [], 0
+    ordered = sorted(slabs, key=lambda x: x.length)
+    for length, group in itertools.groupby(ordered, lambda x: x.length):
+        start, piece_size = size, counts[length] * length
+        for slab in group:
+            placed.append(slab._replace(offset=size))
+            size += slab.blocks * length
+        size += (start - size) % piece_size
+        pieces += [
+            Piece(x, counts[length], length) for x in range(start, size, piece_size)
+        ]
+    count = min(sizes.parts, size // sizes.smallest_part)
+    count = max(count, math.ceil(size / sizes.largest_part))
+    groups = itertools.groupby(pieces, lambda x: x.offset * count // size)
+    return FragmentLayout(placed, [list(part) for _, part in groups], size)

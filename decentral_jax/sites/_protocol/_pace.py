@@ -1,0 +1,203 @@
+"""What a streaming site measures, and the waiting times and rounds that follow.
+
+A *prompt* site sends a fragment when its round opens, and the others wait for it. A
+site that would hold them up instead sends its fragments for later rounds. Nobody waits
+for it, and it merges nothing. All times are in seconds, and affect only speed.
+"""
+
+import collections
+import math
+import statistics
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from decentral_jax.sites._files import Change
+
+# A site is prompt unless it needs this many times as long as the median one, and this
+# much longer.
+SLOWER = 1.5
+LONGER = 0.25
+# A site that asks for longer rounds adds this margin, so that it can catch up.
+MARGIN = 1.25
+# For a slow link, the others make their rounds at most this many times as long.
+MOST_SLOWDOWN = 3.0
+# A site holds each fragment that it has sent in memory, until its round has ended.
+MOST_OFFERS = 3
+# Steps wait for a result that takes this many times as long as usual, and this many
+# steps. Otherwise, an outage of the store would use up the run.
+OVERDUE = 8
+OVERDUE_STEPS = 100
+SHORTEST_PAUSE = 0.01
+
+
+class Usual:
+    """The median of the last few measurements; 0 before the first one."""
+
+    def __init__(self) -> None:
+        self._values: collections.deque[float] = collections.deque(maxlen=5)
+        self.value = 0.0
+
+    def add(self, value: float) -> None:
+        self._values.append(value)
+        self.value = statistics.median_low(self._values)
+
+
+class Report(NamedTuple):
+    """What a change says of its site, as `Change.pace`."""
+
+    is_prompt: float = 1.0  # 1 if the next round should wait for the site, else 0
+    seconds: float = 0.0  # that the site needs for a step and an exchange
+    # The rest is only shown to users.
+    delay: float = 0.0  # steps from sending a fragment to adopting its result
+    agreement: float = 0.0  # mean of the blocks of the last fragment
+    busy: float = 0.0  # share of the time in which the site's exchanges are under way
+    up: float = 0.0  # bytes per second
+    down: float = 0.0
+    time: float = 0.0  # of sending, in seconds since 1970
+
+    @classmethod
+    def of(cls, change: Change) -> "Report":
+        """Returns a change's report, with defaults for what is missing or unusable."""
+        pace = (change.pace or {}).items()
+        return cls(**{k: x for k, x in pace if k in cls._fields and 0 <= x < math.inf})
+
+    def describe(self) -> str:
+        return (
+            f"delay {self.delay:.0f} steps, agreement {self.agreement:.2f}, link busy "
+            f"{self.busy:.0%} with {8e-6 * self.up:.3g} Mbit/s up and "
+            f"{8e-6 * self.down:.3g} down"
+        )
+
+
+class Pace:
+    """A site's measurements, and its decisions about time.
+
+    Args:
+      fragments: Number of fragments of the run.
+      grace: The most that the site waits for another one beyond the usual time.
+      poll: The longest pause between two questions to the store.
+      may_send_ahead: Whether the site's steps go on during an exchange.
+      bytes_per_hour: The user's cap; may be infinite.
+      expected_bytes: Of a round, until they have been measured.
+    """
+
+    def __init__(
+        self,
+        fragments: int,
+        grace: float,
+        poll: float,
+        may_send_ahead: bool,
+        bytes_per_hour: float,
+        expected_bytes: float,
+    ):
+        self._fragments = fragments
+        self._grace = grace
+        self._poll = poll
+        self._may_send_ahead = may_send_ahead and fragments > 1
+        self._bytes_per_hour = bytes_per_hour
+        self.step = Usual()
+        self.upload = Usual()  # of a change, with its compression
+        self.follow = Usual()  # from a record to its result
+        self.round = Usual()  # from one result to the next
+        # Bytes of the last rounds, up and down. A mean, because merging may take turns.
+        self._traffic = collections.deque([(0.0, expected_bytes)], 4 * fragments)
+        self._others: dict[str, Report] = {}  # of the last record
+        self._is_listed = False  # in that record
+        # The longest rounds that other sites have asked for.
+        self.asked_for_link = 0.0
+        self.asked_for_cap = 0.0
+
+    def note_record(self, site: str, changes: Iterable[Change]) -> None:
+        self._others = {change.site: Report.of(change) for change in changes}
+        self._is_listed = self._others.pop(site, None) is not None
+
+    def note_traffic(self, up: float, down: float) -> None:
+        self._traffic.append((up, down))
+
+    @property
+    def _exchange(self) -> float:
+        return self.upload.value + self.follow.value
+
+    @property
+    def _seconds(self) -> float:
+        return self.step.value + self._exchange
+
+    @property
+    def _bytes(self) -> list[float]:
+        """Mean bytes of a round, up and down."""
+        return [statistics.fmean(x) for x in zip(*[*self._traffic], strict=True)]
+
+    @property
+    def is_prompt(self) -> bool:
+        others = [x.seconds for x in self._others.values() if x.seconds]
+        usual = statistics.median_low([self._seconds, *others])
+        return not self._may_send_ahead or self._seconds <= SLOWER * usual + LONGER
+
+    @property
+    def expected(self) -> set[str]:
+        """The other sites for which the present round waits."""
+        return {site for site, report in self._others.items() if report.is_prompt}
+
+    @property
+    def patience(self) -> float:
+        """How long to wait for the changes or merged parts of prompt sites."""
+        others = [self._others[site].seconds for site in self.expected]
+        usual = max([self._seconds if self.is_prompt else 0.0, *others])
+        return usual + min(self._grace, usual + 2.0)
+
+    @property
+    def pause(self) -> float:
+        """The time between two questions to the store, while an answer is due."""
+        return min(max(self._exchange / 32, SHORTEST_PAUSE), self._poll)
+
+    @property
+    def needed_for_link(self) -> float:
+        """The shortest round with which this site keeps up, if nobody waits for it."""
+        if self._is_listed and self.is_prompt:
+            return 0.0
+        return MARGIN * max(self.follow.value, self._exchange / self._fragments)
+
+    @property
+    def needed_for_cap(self) -> float:
+        return 3600 * sum(self._bytes) / self._bytes_per_hour
+
+    @property
+    def shortest_round(self) -> float:
+        for_link = min(self.asked_for_link, MOST_SLOWDOWN * self._exchange)
+        return max(for_link, self.asked_for_cap, self.needed_for_cap)
+
+    @property
+    def longest_delay(self) -> int:
+        """The steps that may follow a fragment before they wait for its result."""
+        if not self.step.value:
+            return OVERDUE_STEPS
+        rounds = 1 if self.is_prompt else self._fragments
+        usual = rounds * max(self.round.value, self.shortest_round) / self.step.value
+        return max(math.ceil(OVERDUE * usual), OVERDUE_STEPS)
+
+    def rounds_to_offer(self, number: int, age: float) -> list[int]:
+        """Returns the rounds for which to send now, given the open one and its age."""
+        usual = max(self.round.value, SHORTEST_PAUSE)
+        if self.is_prompt:
+            # A pause comes before the exchange, where it does not delay the result.
+            if age < self.shortest_round - self._exchange:
+                return []
+            # Nobody waits for a newcomer, which could be a little late in every round.
+            is_new = self._may_send_ahead and self._others and not self._is_listed
+            return [number, number + 1] if is_new else [number]
+        lead = math.ceil(MARGIN * self._exchange / usual) - 1
+        first = min(max(lead, 1), self._fragments - 1)
+        count = min(math.ceil(self.step.value / usual), MOST_OFFERS - 1)
+        ahead = range(first, min(first + max(count, 1), self._fragments))
+        # The prompt sites may be gone, or fewer than the quorum.
+        is_stalled = age > 2 * usual + self.shortest_round + 1.0
+        return [number] * is_stalled + [number + k for k in ahead]
+
+    def report(self, delay: float, agreement: float, time: float) -> Report:
+        seconds = self.round.value or math.inf
+        up, down = (x / seconds for x in self._bytes)
+        busy = min(self._exchange / seconds, 1.0)
+        numbers = self._seconds, delay, agreement, busy, up, down
+        # Four digits keep the records short.
+        rounded = [float(f"{x:.4g}") for x in numbers]
+        return Report(float(self.is_prompt), *rounded, round(time))

@@ -1,0 +1,213 @@
+"""What a site without a period does alongside its training, in its first process."""
+
+import collections
+import concurrent.futures
+import logging
+import math
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from decentral_jax.sites._arrays._own_fragments import Offer, OwnFragments
+from decentral_jax.sites._arrays._streamed_model import StreamedModel
+from decentral_jax.sites._files import Change, Record
+from decentral_jax.sites._protocol import _pacing
+from decentral_jax.sites._protocol._member import Timing
+from decentral_jax.sites._protocol._pace import Pace, Report
+from decentral_jax.sites._protocol._requests import Compute, Sleep, Steps
+from decentral_jax.sites._protocol._streaming_member import StreamingMember
+from decentral_jax.sites._protocol._streaming_pacing import News
+from decentral_jax.sites._runtime._background import Background, report_fault
+from decentral_jax.sites._runtime._store import Driver
+from decentral_jax.sites._worth import FEWEST_PERIODS
+from decentral_jax.transforms._block_rule import kept_share
+
+logger = logging.getLogger("decentral_jax.sites")
+
+# Rounds after which a site's times are no longer those of compiling and connecting.
+SETTLING_ROUNDS = 6
+# A site warns if so many of its changes in a row have come too late.
+MOST_LATE = 8
+LOG_SECONDS = 10.0  # at least, between two lines about the pace
+
+
+class _Result(NamedTuple):
+    """What a round has left for the site's next step."""
+
+    round: int
+    step: int
+    is_settled: bool
+    fragments: list[int]  # that have changed
+    kept: float
+    has_diverged: bool
+
+
+class StreamingBackground(Background):
+    """Follows the log at all times, and uploads the fragments that the site hands over.
+
+    The site's thread may call `news` and `offer`, and may use `own`.
+
+    Args:
+      overlap, bytes_per_hour: As in `Site`; the latter may be infinite.
+      clock: Returns the time with which the driver answers `Sleep`.
+    """
+
+    member: StreamingMember
+    model: StreamedModel
+    own: OwnFragments
+
+    def __init__(
+        self,
+        name: str,
+        driver: Driver,
+        timing: Timing,
+        overlap: bool,
+        bytes_per_hour: float,
+        clock: Callable[[], float] = time.monotonic,
+    ):
+        super().__init__(name, driver, timing)
+        self._overlap = overlap
+        self._bytes_per_hour = bytes_per_hour
+        self._clock = clock
+        self._following = self._sharing = self._task
+        self._uploads: list[concurrent.futures.Future] = []
+        self._offers: dict[int, Offer] = {}  # by round
+        self._results: collections.deque[_Result] = collections.deque()
+        self._last = _Result(0, 0, True, [], 0.0, False)  # that the site has heard of
+        self._agreement = 0.0
+        self._report = Report()
+        self._own_rounds = self._late_rounds = 0
+        self._logged_at = -math.inf
+
+    def news(self, step: int, step_seconds: float | None, is_finishing: bool) -> News:
+        """Takes the site's state, and returns what has happened, without waiting."""
+        self._raise_errors()
+        self.member.step = step
+        self.member.is_finishing = is_finishing
+        if step_seconds is not None:
+            self.pace.step.add(step_seconds)
+        results = [self._results.popleft() for _ in range(len(self._results))]
+        *_, self._last = self._last, *results
+        number = self._last.round
+        wanted = self.pace.rounds_to_offer(number, self._clock() - self.member.opened)
+        if self._uploads:
+            # A slow link has enough to do.
+            wanted = [x for x in wanted if x == number]
+        return News(
+            *self._last[:3],
+            arrivals=[(fragment, x.kept) for x in results for fragment in x.fragments],
+            has_diverged=any(x.has_diverged for x in results),
+            wanted=wanted,
+            longest_delay=self.pace.longest_delay,
+        )
+
+    def offer(self, number: int, change: Change, delay: int) -> None:
+        """Starts to upload the fragment of a round, which `own` has."""
+        offer = self.own.offers[number % len(self.model.fragments)]
+        self._report = self.pace.report(delay, self._agreement, time.time())
+        change = change._replace(pace=self._report._asdict())
+        self._uploads.append(self._driver.start(self._upload(number, change, offer)))
+
+    def _raise_errors(self) -> None:
+        self.is_done()
+        for program in self._following, self._sharing, *self._uploads:
+            if program.done():
+                program.result()
+        self._uploads = [x for x in self._uploads if not x.done() or x.exception()]
+
+    def _new_member(self, manifest: bytes, settings: dict[str, Any]) -> StreamingMember:
+        fragments = self.model.fragments
+        self._num_steps = settings["num_steps"]
+        _, grace, poll = self._timing
+        # A change up, its share of merging down, and the mean down.
+        expected = 3.5 * sum(sum(x.part_bytes) for x in fragments) / len(fragments)
+        self.pace = Pace(
+            len(fragments), grace, poll, self._overlap, self._bytes_per_hour, expected
+        )
+        member = StreamingMember(
+            self._name, manifest, self.model, self._timing, self.pace
+        )
+        # Already now, because a slow link may need the others to pause to catch up.
+        self._sharing = self._driver.start(member.share_pace())
+        return member
+
+    def _resume(self) -> Steps[None]:
+        self.member.should_stop = False
+        self.member.opened = yield Sleep(0.0)
+        self._note([], 0.0, has_diverged=False)
+        self._following = self._driver.start(self.member.follow(self._after_round))
+
+    def _finish(self) -> Steps[None]:
+        self.member.should_stop = True
+        while not self._following.done():
+            yield Sleep(self.pace.pause)
+        self._following.result()
+        yield from super()._finish()
+
+    def _last_exchange(self) -> concurrent.futures.Future:
+        return self._driver.start(self.member.wait_for_offer())
+
+    def _upload(self, number: int, change: Change, offer: Offer) -> Steps[None]:
+        if number >= self.member.position.round:
+            self._offers[number] = offer
+            yield from self.member.offer(number, change, offer.compress)
+
+    def _after_round(self, number: int, record: Record) -> Steps[None]:
+        count, next_number = len(self.model.fragments), self.member.position.round
+        offer = self._offers.get(number)
+        self._offers = {k: x for k, x in self._offers.items() if k >= next_number}
+        has_diverged = False
+        if offer:
+            verdict = yield from _pacing.judge(record, self._name, offer.is_finite)
+            has_diverged = verdict.has_diverged
+            report_fault(verdict, number)
+            self._note_lateness(record)
+        # A snapshot may have skipped rounds.
+        changed = [k % count for k in range(number, min(next_number, number + count))]
+        self._note(changed, kept_share(max(len(record.changes), 1)), has_diverged)
+        self._agreement = self.model.fragments[number % count].agreement
+        if offer and verdict.is_accepted:
+            yield Compute(offer.accept)
+        if offer:
+            self._log()
+        if self.member.writes_snapshot:
+            yield from self._save()
+
+    def _note(self, fragments: list[int], kept: float, has_diverged: bool) -> None:
+        number, step, *_ = self.member.position
+        position = number, step, self.member.is_settled
+        self._results.append(_Result(*position, fragments, kept, has_diverged))
+
+    def _note_lateness(self, record: Record) -> None:
+        known = {change.site for change in record.changes.values()} | {*record.left_out}
+        self._late_rounds = 0 if self._name in known else self._late_rounds + 1
+        if self._late_rounds == MOST_LATE:
+            logger.warning(
+                "the last %d changes of this site have come too late to count. Unless "
+                "it is just catching up, its link is too slow to download the results "
+                "of the others: give it a faster one, or slow down the run with "
+                "bytes_per_hour",
+                MOST_LATE,
+            )
+
+    def _log(self) -> None:
+        """Says how the site exchanges, and once if that is too rarely to pay."""
+        self._own_rounds += 1
+        if self._own_rounds < SETTLING_ROUNDS or not self.pace.step.value:
+            return
+        seconds = len(self.model.fragments) * self.pace.round.value
+        period = max(seconds / self.pace.step.value, len(self.model.fragments))
+        if self._clock() - self._logged_at >= LOG_SECONDS:
+            self._logged_at = self._clock()
+            logger.info("period %.0f steps, %s", period, self._report.describe())
+        periods = (self._num_steps or math.inf) / period
+        if self._own_rounds == SETTLING_ROUNDS and periods < FEWEST_PERIODS:
+            logger.warning(
+                "the sites exchange their model every %.0f steps, so only %.0f times "
+                "in this run. With fewer than %d, they may end worse than one machine "
+                "alone: take longer steps on larger batches, train longer, exchange "
+                "only adapters, or use a faster link",
+                period,
+                periods,
+                FEWEST_PERIODS,
+            )

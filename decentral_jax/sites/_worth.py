@@ -1,0 +1,30 @@
+"""What streaming sites are roughly worth, from the measurements of one language task.
+
+The worth is the number of machines with a perfect network that reach the same loss in
+the same steps; see `python -m experiments worth`.
+"""
+
+import math
+
+import numpy as np
+
+# The worth of eight sites, by how often the run exchanges its whole model.
+EXCHANGES = 10, 30, 107, 533, 1600
+WORTH_OF_EIGHT = 0.7, 1.3, 2.7, 4.6, 5.2
+# The logarithm of the worth of other numbers of sites, as a share of that of eight.
+SITES = 1, 4, 8, 16
+SHARES = 0.0, 0.8, 1.0, 1.05
+# With fewer exchanges, sites may end worse than one machine.
+FEWEST_PERIODS = 30
+
+
+def estimate(sites: int, exchanges: float) -> float:
+    """Interpolates between the measurements, and does not extrapolate."""
+    of_eight = np.interp(math.log(exchanges), np.log(EXCHANGES), np.log(WORTH_OF_EIGHT))
+    return float(np.exp(of_eight * np.interp(math.log(sites), np.log(SITES), SHARES)))
+
+
+def describe(worth: float, sites: int) -> str:
+    if sites > 1 and worth < WORTH_OF_EIGHT[EXCHANGES.index(FEWEST_PERIODS)]:
+        return "The run has so few exchanges that one machine alone may do better."
+    return f"Going by a small language model, the sites are worth {worth:.1f} machines."

@@ -1,0 +1,203 @@
+"""Sites without a period, on a store in memory: one history, and their pace."""
+
+import itertools
+import random
+import statistics
+
+import pytest
+
+from decentral_jax.sites import _files as files
+from decentral_jax.sites._protocol._pace import OVERDUE_STEPS, Report
+from decentral_jax.sites._protocol._requests import Create, Sleep
+from tests.sites.test_protocol import contributors, records
+from tests.support.sites.simulation import GRACE, Faults
+from tests.support.sites.streaming import StreamingWorld
+
+# Seconds per byte, with which a part takes half a second.
+LINK = 1 / 16
+
+
+@pytest.fixture(autouse=True)
+def _merge_as_in_format_2(monkeypatch):
+    monkeypatch.setattr(files, "MOST_UNMERGED", 2)
+
+
+def check_schedule(seed):
+    rng = random.Random(seed)
+    faults = Faults(*(x * rng.random() for x in (2e-3, 2e-4, 2e-3, 0.3, 5.0, 0.04)))
+    num_sites, fragments = rng.randint(1, 4), rng.randint(1, 4)
+    quorum = rng.randint(1, min(2, num_sites))
+    world = StreamingWorld(seed, 12, quorum, faults, parts=1, fragments=fragments)
+    for name in "abcd"[:num_sites]:
+        world.add(
+            name,
+            at=rng.choice([0.0, 0.0, rng.uniform(0, 15)]),
+            step_seconds=rng.choice([0.1, 0.5, 0.5, 3.0]),
+            seconds_per_byte=rng.choice([0.0, 0.0, LINK]),
+            overlap=rng.random() < 0.85,
+        )
+    world.run()
+    assert all(len(beliefs) == 1 for beliefs in world.beliefs.values()), seed
+    assert len(world.finals) == num_sites, seed
+    assert len(set(world.finals)) == 1, seed
+    # Each fragment has one round at the last step, and no further round begins.
+    log = records(world)
+    assert [x.step for x in log].index(world.steps) == len(log) - fragments, seed
+    for offer in world.offers:
+        if offer.is_accepted:
+            assert offer.site in [x.site for x in log[offer.round].changes.values()], (
+                seed
+            )
+    for key, contents in world.ever_created.items():
+        if key.startswith("rounds/"):
+            assert contents == {world.files.get(key)}, seed
+
+
+def test_one_history_whatever_fails():
+    for seed in range(40):
+        check_schedule(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("part", range(10))
+def test_ten_thousand_schedules(part):
+    for seed in range(1000 * part, 1000 * (part + 1)):
+        check_schedule(seed)
+
+
+def started(names="abc", steps=150, *, step_seconds=1.0, link=LINK, **options):
+    world = StreamingWorld(steps=steps, **options)
+    for name in names:
+        world.add(name, step_seconds=step_seconds, seconds_per_byte=link)
+    return world
+
+
+def changes_of(world, letter):
+    """Returns a site's changes, without those of the first and the last rounds."""
+    changes = (x for record in records(world)[6:-3] for x in record.changes.values())
+    return [x for x in changes if x.site[0] == letter]
+
+
+def period(world, letter="a"):
+    return statistics.median(x.steps for x in changes_of(world, letter))
+
+
+def test_no_step_waits_and_all_sites_are_in_all_rounds():
+    world = started().run()
+    # In the first rounds, the sites get to know each other.
+    assert set(contributors(world)[8:]) == {"abc"}
+    assert all(steps >= world.steps - 1 for steps in world.steps_taken.values())
+    # Only the last rounds take time of their own.
+    assert max(world.waited.values()) < 2 * period(world)
+    assert all(offer.is_accepted for offer in world.offers if offer.round >= 8)
+
+
+def test_the_period_follows_the_link_and_the_steps():
+    usual = period(started().run())
+    assert period(started(link=0.0).run()) <= usual / 3
+    assert period(started(step_seconds=3.0).run()) <= usual / 2
+    assert period(started(steps=400, link=3 * LINK).run()) >= 2 * usual
+
+
+def test_the_period_follows_a_link_that_changes():
+    world = started(steps=400, link=0.0)
+    jobs = [*world._jobs]
+
+    def slow_down():
+        yield Sleep(50.0)
+        for job in jobs:
+            job.seconds_per_byte = 2 * LINK
+
+    world.add_program(slow_down())
+    steps = [x.steps for x in changes_of(world.run(), "a")]
+    assert min(steps[-5:]) > 5 * statistics.median(steps[:20])
+    assert contributors(world)[-8:] == ["abc"] * 8
+
+
+@pytest.mark.parametrize(("step_seconds", "share"), [(3.0, 0.6), (30.0, 0.25)])
+def test_a_site_with_slow_steps_counts_and_holds_nobody_up(step_seconds, share):
+    """If a step is longer than a period, only some fragments are sent after it."""
+    world = started("ab", steps=400)
+    world.add("s", step_seconds=step_seconds, seconds_per_byte=LINK)
+    assert period(world.run()) <= 1.25 * period(started(steps=400).run())
+    counted = sum(x.steps for x in changes_of(world, "s")) / world.fragments
+    assert counted >= share * world.steps_taken["s"]
+
+
+def test_a_site_with_a_slow_link_counts_and_does_not_set_the_pace():
+    world = started(steps=600)
+    world.add("s", seconds_per_byte=4 * LINK)
+    all_slow = started("abcd", steps=900, link=4 * LINK).run()
+    assert period(world.run()) < 0.6 * period(all_slow)
+    assert len(changes_of(world, "s")) > 0.25 * len(changes_of(world, "a"))
+    assert not Report.of(changes_of(world, "s")[-1]).is_prompt
+    assert len(set(world.finals)) == 1
+
+
+def test_a_link_that_cannot_follow_slows_the_others_only_so_far(caplog):
+    world = started(steps=1500)
+    world.add("s", seconds_per_byte=30 * LINK)
+    assert period(world.run()) < 4 * period(started().run())
+    assert "its link is too slow" in caplog.text
+    assert len(set(world.finals)) == 1
+
+
+def test_the_cap_of_one_site_paces_all_and_keeps_the_delay_short():
+    free = started("ab", steps=60, link=0.0).run()
+    cap = 3600 * free.downloads["a"] / free.now / 5
+    world = started("b", steps=700, link=0.0)
+    world.add("a", bytes_per_hour=cap)
+    assert 0.1 * cap < 3600 * world.run().downloads["a"] / world.now < cap
+    assert set(contributors(world)[2:]) == {"ab"}
+    last = changes_of(world, "b")[-1]
+    assert Report.of(last).delay < last.steps / world.fragments / 3
+
+
+@pytest.mark.parametrize(("end", "waits"), [("leaves_at", 0), ("dies_at", 1)])
+def test_a_site_that_dies_is_awaited_once_and_not_for_the_grace(end, waits):
+    world = started("ab", steps=40, link=0.0)
+    world.add("c", **{end: 12})
+    log = records(world.run())
+    assert sum(len(record.missed) for record in log) == waits
+    assert max(b.step - a.step for a, b in itertools.pairwise(log)) < GRACE / 2
+    assert contributors(world)[-1] == "ab"
+
+
+def test_a_newcomer_is_soon_in_every_round():
+    world = started("ab")
+    world.add("n", at=40.0, seconds_per_byte=LINK, step_seconds=1.5)
+    assert contributors(world.run())[-12:-3] == ["abn"] * 9
+
+
+def test_steps_wait_if_no_round_ends():
+    """Otherwise, a missing quorum or an outage would use up the run."""
+    world = started("a", steps=400, step_seconds=0.1, link=0.0, quorum=2)
+    world.add("b", at=100.0, step_seconds=0.1)
+    assert records(world.run())[2].step < 1.5 * OVERDUE_STEPS
+
+
+def test_sites_say_at_the_start_if_their_exchanges_are_too_few(caplog):
+    started(steps=100, link=0.0).run()
+    assert not caplog.records
+    started(steps=100).run()
+    assert caplog.text.count("they may end worse than one machine") == 3
+
+
+def test_downloads_do_not_grow_with_the_sites():
+    def downloads(count):
+        world = started("abcdefgh"[:count], steps=30, link=0.0, parts=8).run()
+        return world.downloads["a"] / len(records(world))
+
+    assert downloads(8) < 1.2 * downloads(4)
+
+
+@pytest.mark.parametrize("name", ["x.0.cap.60000", "notes.txt", "x.cap"])
+def test_a_notice_of_a_site_that_is_gone_expires(name):
+    world = started("a", steps=200, link=0.0)
+
+    def leave_notice():
+        yield Create(f"paces/{name}", b"")
+
+    world.add_program(leave_notice())
+    assert changes_of(world.run(), "a")[-1].steps == world.fragments
+    assert f"paces/{name}" not in world.files

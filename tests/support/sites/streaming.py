@@ -1,0 +1,188 @@
+"""Sites without a period in the world of `simulation`.
+
+Each has the real `StreamingPacing`, `StreamingBackground`, and `Pace`.
+"""
+
+import math
+import unittest.mock
+
+from decentral_jax.sites._files import Change
+from decentral_jax.sites._protocol import _streaming_member
+from decentral_jax.sites._protocol._pacing import Action
+from decentral_jax.sites._protocol._requests import Sleep
+from decentral_jax.sites._protocol._streaming_pacing import (
+    Receive,
+    Send,
+    StreamingPacing,
+)
+from decentral_jax.sites._runtime._streaming_background import StreamingBackground
+from tests.support.sites.simulation import HUGE, HashModel, World
+
+
+class HashFragment(HashModel):
+    """Its rounds change the state of the whole model, and so must keep their order."""
+
+    agreement = 0.5
+
+    def __init__(self, model, number):
+        self._model = model
+        self._number = number
+        # Each fragment has another number of parts.
+        self.part_bytes = model.part_bytes + [8] * number
+        self.merged_bytes = [32] * len(self.part_bytes)
+        self._rounding = model._rounding
+
+    @property
+    def state(self):
+        return self._model.state
+
+    @state.setter
+    def state(self, value):
+        self._model.state = value
+
+
+class FragmentedModel(HashModel):
+    fragments = ()
+
+    def __init__(self, count, *arguments):
+        super().__init__(*arguments)
+        self.fragments = [HashFragment(self, number) for number in range(count)]
+
+
+class Offer:
+    """Stands for the `Offer` of `OwnFragments`."""
+
+    def __init__(self, site, number, parts):
+        self.site = site
+        self.round = number
+        self.parts = parts  # bodies and squared norms
+        self.is_accepted = False
+
+    def compress(self, part):
+        return self.parts[part]
+
+    def accept(self):
+        self.is_accepted = True
+
+    def is_finite(self):
+        return all(math.isfinite(norm) for _, norm in self.parts)
+
+
+class OwnOffers:
+    def __init__(self):
+        self.offers = {}
+
+
+class ObservedBackground(StreamingBackground):
+    """Tells the world of each model that it has."""
+
+    def _note(self, *arguments, **options):
+        self.world.note(self.member)
+        super()._note(*arguments, **options)
+
+
+class StreamingSite:
+    """Stands for `Site` and `Stream`. It knows only whether each fragment is sound."""
+
+    def __init__(self, world, job, name, overlap, bytes_per_hour=math.inf):
+        self._world = world
+        self._job = job
+        self._name = name
+        self.pacing = StreamingPacing(world.fragments, overlap, 0, world.steps)
+        self.background = ObservedBackground(
+            name, job, world.timing, overlap, bytes_per_hour, lambda: world.now
+        )
+        self.background.world = world
+        self.background.model = world.new_model()
+        self.background.own = OwnOffers()
+        self._squared_norms = [1.0] * world.fragments
+        self._unchecked = 0  # steps
+        self._last_time = None
+
+    def join(self):
+        yield from self._job.wait_until(self.background.is_done)
+        self.background.join({"period": None, "num_steps": self._world.steps})
+        yield from self._act(Action.WAIT)
+
+    def step(self):
+        if self._world.happens(self._world.faults.divergence):
+            factor = self._world.random.choice([math.nan, HUGE])
+            self._squared_norms = [factor * x for x in self._squared_norms]
+        self._unchecked += 1
+        self._world.steps_taken[self._job.letter] += 1
+        self.pacing.note_step()
+        self._hear(self._world.now - self._last_time)
+        for action in self.pacing.after_step():
+            yield from self._act(action)
+
+    def finish(self):
+        for action in self.pacing.finish():
+            yield from self._act(action)
+        yield from self._job.wait_until(self.background._saving.done)
+
+    def _hear(self, step_seconds=None):
+        state = self.pacing.step, step_seconds, self.pacing.is_finishing
+        self.pacing.note_news(self.background.news(*state))
+        assert self.pacing.step <= self._world.steps
+        self._last_time = self._world.now
+
+    def _act(self, action):
+        offers = self.background.own.offers
+        match action:
+            case Action.CHECK:
+                self.pacing.note_weight(self._unchecked)
+                self._unchecked = 0
+            case Send(number, steps, weight):
+                self._send(number, steps, weight)
+            case Receive(fragment, kept):
+                # Without what was sent, a site cannot tell which steps came after it.
+                assert offers.pop(fragment, None) or not kept
+                if not kept:
+                    self._squared_norms[fragment] = 1.0
+            case Action.LOOK:
+                seconds = max(self.background.pace.pause, 0.25)
+                self._world.waited[self._job.letter] += seconds
+                yield Sleep(seconds)
+                self._hear()
+            case Action.WAIT:
+                yield from self._job.wait_until(self.background.is_done)
+                self._hear()
+            case Action.AGREE:
+                self.background.finish()
+
+    def _send(self, number, steps, weight):
+        fragment = number % self._world.fragments
+        assert weight == steps
+        assert fragment not in self.background.own.offers
+        parts = [
+            (
+                self._world.random.randbytes(length),
+                steps * self._squared_norms[fragment],
+            )
+            for length in self.background.model.fragments[fragment].part_bytes
+        ]
+        offer = self.background.own.offers[fragment] = Offer(self._name, number, parts)
+        self._world.offers.append(offer)
+        change = Change(self._name, "", self.pacing.step, steps, weight, 0.0, {})
+        self.background.offer(number, change, self.pacing.delay)
+
+
+class StreamingWorld(World):
+    """A world of sites without a period."""
+
+    kind_of_site = StreamingSite
+
+    def __init__(self, *arguments, fragments=3, overlap=True, **options):
+        super().__init__(*arguments, overlap=overlap, **options)
+        self.fragments = fragments
+        # By the letter of a site.
+        self.steps_taken = self.downloads.copy()
+        self.waited = self.downloads.copy()  # seconds
+
+    def new_model(self):
+        first, rounding = self.random.randbytes(32), self.random.randbytes(1)
+        return FragmentedModel(self.fragments, self.parts, first, rounding)
+
+    @unittest.mock.patch.object(_streaming_member, "SNAPSHOT_PERIODS", 2)
+    def run(self):
+        return super().run()
