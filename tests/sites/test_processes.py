@@ -117,3 +117,51 @@ def test_a_site_of_two_processes_trains_with_a_site_of_one(kind, tmp_path):
     assert steps == 7 if kind == "Auto" else 5 <= steps <= 6
     moved = np.array(first[2]) - np.arange(24).reshape(3, 8)
     np.testing.assert_allclose(moved, 2 * steps * moves, rtol=0.01)
+
+
+STREAMING = """
+import json, sys, time
+import decentral_jax as dj, jax, jax.numpy as jnp, numpy as np
+from jax.sharding import NamedSharding, PartitionSpec as P
+
+dj.initialize()
+mesh = jax.sharding.Mesh(np.array(jax.devices()), ("x",))
+shardings = [NamedSharding(mesh, x) for x in (P("x"), P(None, "x"), P())]
+first = np.arange(12.0, dtype="f")[:, None] + np.arange(16, dtype="f") % 2
+place = lambda s: jax.make_array_from_callback(first.shape, s, lambda i: first[i])
+step = jax.jit(lambda xs: [2 * x for x in xs], donate_argnums=0)
+
+@jax.jit
+def slow(x):
+    return jax.lax.fori_loop(0, 20, lambda _, y: jnp.tanh(y @ y), x).mean()
+
+with dj.sites.Site([*map(place, shardings)], sys.argv[1], poll=0.05) as site:
+    params = site.params
+    for _ in range(8):
+        params = site.sync(step(params))
+        time.sleep(0.3)
+    params = site.finish(params)
+whole = jax.jit(lambda x: x, out_shardings=shardings[2])(params)
+error = float(np.abs(np.array(whole) / 256 - first).max())
+
+with dj.sites.Site(params, sys.argv[1] + "-waits", quorum=2, grace=0.0) as site:
+    params, waits = site.sync(site.params), 0
+    for _ in range(10):
+        loss = slow(jnp.ones((512, 512)))
+        params = site.sync(params)
+        waits += loss.is_ready()
+        loss.block_until_ready()
+print("result", json.dumps([error, waits]))
+"""
+
+
+@pytest.mark.slow
+def test_a_site_of_two_processes_streams_without_waiting_for_its_devices(tmp_path):
+    script = tmp_path / "job.py"
+    script.write_text(STREAMING)
+    words = [*LAUNCH, "--processes", "2", "--devices", "2", script, tmp_path / "run"]
+    done = subprocess.run(words, capture_output=True, text=True, timeout=250)
+    assert done.returncode == 0, done.stderr
+    first, second = results(done.stdout)
+    assert first[0] == second[0] < 0.1
+    assert max(first[1], second[1]) < 8

@@ -178,9 +178,12 @@ def test_steps_wait_if_no_round_ends():
 
 def test_sites_say_at_the_start_if_their_exchanges_are_too_few(caplog):
     started(steps=100, link=0.0).run()
+    started("a", steps=20).run()
     assert not caplog.records
-    started(steps=100).run()
-    assert caplog.text.count("they may end worse than one machine") == 3
+    for steps in 100, 12:
+        caplog.clear()
+        started(steps=steps).run()
+        assert caplog.text.count("they may end worse than one machine") == 3
 
 
 def test_downloads_do_not_grow_with_the_sites():

@@ -78,6 +78,7 @@ class StreamingBackground(Background):
         self._report = Report()
         self._own_rounds = self._late_rounds = 0
         self._logged_at = -math.inf
+        self._has_judged_run = False
 
     def news(self, step: int, step_seconds: float | None, is_finishing: bool) -> News:
         """Takes the site's state, and returns what has happened, without waiting."""
@@ -169,7 +170,7 @@ class StreamingBackground(Background):
         if offer and verdict.is_accepted:
             yield Compute(offer.accept)
         if offer:
-            self._log()
+            self._log(record)
         if self.member.writes_snapshot:
             yield from self._save()
 
@@ -190,24 +191,28 @@ class StreamingBackground(Background):
                 MOST_LATE,
             )
 
-    def _log(self) -> None:
+    def _log(self, record: Record) -> None:
         """Says how the site exchanges, and once if that is too rarely to pay."""
         self._own_rounds += 1
-        if self._own_rounds < SETTLING_ROUNDS or not self.pace.step.value:
+        num_steps = self._num_steps or math.inf
+        # The worst runs end before their times have settled.
+        is_early = self._own_rounds < SETTLING_ROUNDS and record.step < num_steps / 5
+        if is_early or not self.pace.step.value:
             return
-        seconds = len(self.model.fragments) * self.pace.round.value
-        period = max(seconds / self.pace.step.value, len(self.model.fragments))
+        steps_per_round = max(self.pace.round.value / self.pace.step.value, 1)
+        period = len(self.model.fragments) * steps_per_round
         if self._clock() - self._logged_at >= LOG_SECONDS:
             self._logged_at = self._clock()
             logger.info("period %.0f steps, %s", period, self._report.describe())
-        periods = (self._num_steps or math.inf) / period
-        if self._own_rounds == SETTLING_ROUNDS and periods < FEWEST_PERIODS:
-            logger.warning(
-                "the sites exchange their model every %.0f steps, so only %.0f times "
-                "in this run. With fewer than %d, they may end worse than one machine "
-                "alone: take longer steps on larger batches, train longer, exchange "
-                "only adapters, or use a faster link",
-                period,
-                periods,
-                FEWEST_PERIODS,
-            )
+        if len(record.changes) > 1 and not self._has_judged_run:
+            self._has_judged_run = True
+            if num_steps / period < FEWEST_PERIODS:
+                logger.warning(
+                    "the sites exchange their model every %.0f steps, so only %.0f "
+                    "times in this run. With fewer than %d, they may end worse than "
+                    "one machine alone: train longer, exchange only adapters, or use a "
+                    "faster link",
+                    period,
+                    num_steps / period,
+                    FEWEST_PERIODS,
+                )

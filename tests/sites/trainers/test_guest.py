@@ -25,6 +25,16 @@ def test_the_common_model_stays_beside_the_own_one_until_the_run_ends(tmp_path):
     assert [has_ended for _, has_ended in seen] == [False] * 4 + [True] * 2
 
 
+def test_a_streaming_guest_renews_the_common_model_once_per_period(tmp_path):
+    options = {"overlap": False, "poll": 0.02}
+    guest, seen = Guest(jnp.zeros((8, 32)), tmp_path, 0, 6, options), []
+    for step in range(1, 7):
+        guest.after_step(guest.own + 1, step, 0.5)
+        seen.append(float(guest.common[0, 0]))
+    assert seen == [1, 1, 3, 3, 5, 6]
+    assert guest.has_ended
+
+
 def test_a_guest_continues_at_the_later_step_with_the_runs_model(tmp_path, caplog):
     with Guest(jnp.zeros(1), tmp_path, 100, 106, OPTIONS) as first:
         first.after_step(first.own + 2, 102, None)  # two steps between two hooks
