@@ -69,7 +69,7 @@ def train(options: argparse.Namespace) -> dict[str, Any]:
     seconds, taken = options.step_seconds * (SLOWDOWN if is_slow else 1), 0
     with dj.sites.Site(params, "s3://runs/worth", num_steps=options.steps) as site:
         params, start = site.params, time.monotonic()
-        end = start
+        end, stalls = start, []
         while site.step < options.steps:
             batch = inputs[taken], labels[taken]
             params, state = take_step(params, state, batch, site.step)
@@ -77,10 +77,13 @@ def train(options: argparse.Namespace) -> dict[str, Any]:
             # A step that the cores have delayed is made up for, but a wait is not.
             end = max(end + seconds, time.monotonic() - seconds)
             time.sleep(max(end - time.monotonic(), 0))
+            before = time.monotonic()
             params = site.sync(params)
+            stalls.append(time.monotonic() - before)
         elapsed = time.monotonic() - start
         params = site.finish(params)
     found = {"steps": taken, "rounds": site.round, "seconds": elapsed}
+    found |= {"stall": sum(stalls), "longest stall": max(stalls)}
     return found | {"loss": float(loss(params, *test))}
 
 
@@ -157,7 +160,9 @@ def main() -> None:
         f"Different final losses: {len({x['loss'] for x in results})}. Steps taken: "
         f"{', '.join(str(x['steps']) for x in results)}. A round took "
         f"{options.steps / first['rounds']:.1f} steps, and the run "
-        f"{statistics.median(x['seconds'] for x in results):.0f} s."
+        f"{statistics.median(x['seconds'] for x in results):.0f} s. The first site "
+        f"spent {first['stall']:.0f} s in sync, at most {first['longest stall']:.1f} s "
+        "at a time."
     ]
     print(f"real sites: test loss {first['loss']:.3f}.", *notes, flush=True)
     if options.slow:

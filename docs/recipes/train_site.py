@@ -10,7 +10,7 @@ from sklearn.datasets import load_digits
 
 import decentral_jax as dj
 
-STEPS = 600
+STEPS = 20_000
 
 images, labels = load_digits(return_X_y=True)
 images = (images / 16).astype("float32")
@@ -35,7 +35,7 @@ def train_step(params, opt_state, batch, step):
 
 
 params = model.init(jax.random.key(0), images[:1])
-with dj.sites.Site(params, sys.argv[1], period=20, num_steps=STEPS) as site:
+with dj.sites.Site(params, sys.argv[1], num_steps=STEPS) as site:
     params = site.params  # the run's present model
     opt_state = optimizer.init(params)
     rng = np.random.default_rng(site.seed)

@@ -26,7 +26,7 @@ def streaming_steps(link: int, workers: int) -> float:
     # A mean is a little longer than a change, because it has its agreement.
     change, mean = 1.0, 1.03
     upload = change + mean / workers
-    download = others * (change + mean)
+    download = others * change + mean
     return link / 8 * (upload + download)
 
 

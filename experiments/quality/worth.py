@@ -66,6 +66,7 @@ class Contender(NamedTuple):
     method: Method | Variant
     workers: int = COUNTS[-1]
     is_headline: bool = False  # whether it has several seeds, and runs on all tasks
+    tasks: tuple[str, ...] = ("language",)  # on which it runs otherwise
 
 
 class Worths(NamedTuple):
@@ -88,6 +89,18 @@ def streaming_sites(link: int, workers: int, num_steps: int) -> Variant:
     return Variant("sites", lambda tx: optax.chain(tx, exchange))
 
 
+def with_less_decay(sites: Variant, workers: int) -> Variant:
+    """Returns sites whose AdamW has its decay divided by the root of their number."""
+
+    def make(tx):
+        def update(grads, state, params):
+            return tx.update(grads, state, optax.tree.scale(workers**-0.5, params))
+
+        return sites.make(optax.GradientTransformation(tx.init, update))
+
+    return Variant("sites", make)
+
+
 def streaming_job(ratio: int, num_steps: int) -> Variant:
     """Returns `dj.send_less` with `streaming=True`."""
     options = {"ratio": ratio, "num_steps": num_steps, "streaming": True}
@@ -105,8 +118,7 @@ def measure(
 ) -> Worths:
     """Tunes the all-reduces, and runs each contender at the rate for its workers.
 
-    More workers than in the largest all-reduce get its rate. A brief task has one seed,
-    and only the headline contenders.
+    More workers than in the largest all-reduce get its rate. A brief task has one seed.
     """
     data = task.data(folders, task.workers)
     seeds = 1 if task.brief else seeds
@@ -114,7 +126,7 @@ def measure(
     @functools.cache
     def trainer_of(label: str | int):
         if isinstance(label, str):
-            method, workers, _ = contenders[label]
+            method, workers, *_ = contenders[label]
             # Each worker keeps its batches, unless there are more than the task has.
             own = data if workers <= task.workers else task.data(folders, workers)
             return trainer(task._replace(workers=workers), method, own)
@@ -139,8 +151,8 @@ def measure(
     tuned = list(zip(COUNTS, rates, strict=True))
     scale = np.array([[loss(*run, seed) for run in tuned] for seed in range(seeds)])
     losses = {}
-    for label, (_, workers, is_headline) in contenders.items():
-        if is_headline or not task.brief:
+    for label, (_, workers, is_headline, tasks) in contenders.items():
+        if is_headline or name in tasks:
             rate = dict(tuned).get(workers, rates[-1])
             own_seeds = range(seeds if is_headline else 1)
             losses[label] = np.array([loss(label, rate, seed) for seed in own_seeds])

@@ -19,7 +19,7 @@ class Worth(settings.RunOptions):
     """Folder with gcide.dict.dz, from Debian's package dict-gcide."""
     tasks: tuple[str, ...] = tuple(worth.LONG_TASKS)
     """Names of the tasks."""
-    links: tuple[int, ...] = (50, 10, 250)
+    links: tuple[int, ...] = (50, 10, 250, 900)
     """Steps that an exchange of sites with a period takes. Only the first link has
     several seeds, and runs on all tasks."""
     workers: tuple[int, ...] = (4, 16)
@@ -54,10 +54,14 @@ class Worth(settings.RunOptions):
                 "sites with a period": worth.sites_with_period(link, self.steps),
             }.items():
                 found[f"{name}, link {link}"] = worth.Contender(method, usual, is_first)
+        first = f"sites, link {self.links[0]}"
+        method = worth.streaming_sites(self.links[0], usual, self.steps)
+        found[f"{first}, less decay"] = worth.Contender(
+            worth.with_less_decay(method, usual), tasks=("language", "recurrent")
+        )
         for workers in self.workers:
             method = worth.streaming_sites(self.links[0], workers, self.steps)
-            name = f"{workers} sites, link {self.links[0]}"
-            found[name] = worth.Contender(method, workers)
+            found[f"{workers} {first}"] = worth.Contender(method, workers)
         for ratio in self.ratios:
             for name, method in {
                 "streaming": worth.streaming_job(ratio, self.steps),

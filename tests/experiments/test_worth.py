@@ -10,10 +10,11 @@ import numpy as np
 import pytest
 
 import decentral_jax as dj
+from benchmarks.support.real_size import SHAPES
 from experiments import commands
 from experiments.errors import UsageError
 from experiments.quality import worth
-from experiments.quality.links import exchange_of_sites
+from experiments.quality.links import FRAGMENTS, exchange_of_sites, streaming_steps
 from experiments.training.models import Transformer
 from tests.support.compressors import normal
 
@@ -82,6 +83,18 @@ def test_half_of_the_steps_during_the_delay_is_kept():
     np.testing.assert_allclose(path.ravel(), expected)
 
 
+@pytest.mark.quick
+@pytest.mark.parametrize("sites", [4, 8, 16])
+def test_the_simulated_link_carries_the_bytes_of_real_streaming_sites(sites):
+    params = [jax.ShapeDtypeStruct(shape, "float32") for shape in SHAPES]
+    link = {"bandwidth": 1e6, "compute": 1.0}
+    old = dj.sites.plan(params, sites=8, period=100, **link)
+    new = dj.sites.plan(params, sites=sites, **link)
+    steps = 50 * (new.upload + new.download) / (old.upload + old.download)
+    assert streaming_steps(50, sites) == pytest.approx(steps, rel=0.02)
+    assert new.period == FRAGMENTS * new.delay
+
+
 @pytest.mark.slow
 def test_the_command_writes_both_tables(tmp_path, monkeypatch, standard_promotion):
     words = np.random.default_rng(0).choice(["one ", "two ", "three "], 100_000)
@@ -89,16 +102,19 @@ def test_the_command_writes_both_tables(tmp_path, monkeypatch, standard_promotio
     tiny = worth.LONG_TASKS["language"]._replace(model=Transformer(96, 8, 1, 1))
     monkeypatch.setitem(worth.LONG_TASKS, "language", tiny)
     arguments = "worth --tasks language --links 2 3 --ratios 30 --steps 40 --seeds 2"
+    arguments += " --workers 2"
     folders = "--dictionary-dir", str(tmp_path), "--out", str(tmp_path / "out")
     commands.run(commands.parse([*arguments.split(), *folders]))
     assert "8 workers" in (tmp_path / "out/all_reduces.md").read_text("utf-8")
     lines = (tmp_path / "out/worth.md").read_text("utf-8").splitlines()
     rows = [line.split(" | ") for line in lines if line.startswith("| language")]
-    methods = ["sites, link 2", "sites, link 3", "send_less, ratio 30"]
+    methods = [f"sites{x}, link {k}" for k in (2, 3) for x in ("", " with a period")]
+    methods += ["sites, link 2, less decay", "2 sites, link 2"]
+    methods += ["streaming, ratio 30", "send_less, ratio 30"]
     assert [row[1] for row in rows] == methods
-    assert ["±" in row[2] for row in rows] == [True, False, False]
+    assert ["±" in row[2] for row in rows] == [True] * 2 + [False] * 6
 
 
 def test_a_run_without_an_exchange_is_refused():
-    with pytest.raises(UsageError, match="pass at least 500"):
-        commands.run(commands.parse(["worth", "--steps", "499"]))
+    with pytest.raises(UsageError, match="pass at least 1800"):
+        commands.run(commands.parse(["worth", "--steps", "1799"]))

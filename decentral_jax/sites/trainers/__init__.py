@@ -9,9 +9,8 @@ of each exchange, both copies are replaced, so the devices briefly hold four: tw
 and two new.
 
 Each function takes a `store`, the bucket or folder that the sites share. The functions
-also accept the keyword arguments of `dj.sites.Site`, except `step`. You must pass
-`period`. The argument `num_steps` defaults to the total number of steps configured in
-the trainer.
+also accept the keyword arguments of `dj.sites.Site`, except `step`. The argument
+`num_steps` defaults to the total number of steps configured in the trainer.
 """
 
 from decentral_jax._core.wording import suggest_names

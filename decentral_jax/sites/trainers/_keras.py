@@ -15,7 +15,7 @@ def keras(store: Any, **options: Any) -> Any:
     that the other callbacks see the common model. The sites exchange only the trainable
     variables, so each site keeps its own batch norm statistics. ::
 
-        site = dj.sites.trainers.keras("s3://b/run", period=100)
+        site = dj.sites.trainers.keras("s3://b/run")
         model.fit(data, epochs=10, callbacks=[site, *others])
 
     Args:

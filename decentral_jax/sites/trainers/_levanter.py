@@ -23,7 +23,7 @@ def levanter(store: Any, **options: Any) -> type:
 
         from levanter.main import train_lm
 
-        train_lm.Trainer = dj.sites.trainers.levanter("s3://b/run", period=100)
+        train_lm.Trainer = dj.sites.trainers.levanter("s3://b/run")
         levanter.config.main(train_lm.main)()
 
     Args:

@@ -24,7 +24,7 @@ def maxtext(store: Any, **options: Any) -> Iterator[None]:
 
         from maxtext.trainers.pre_train import train
 
-        with dj.sites.trainers.maxtext("s3://b/run", period=100):
+        with dj.sites.trainers.maxtext("s3://b/run"):
             train.main(sys.argv)
 
     Args:

@@ -19,7 +19,7 @@ def tunix(store: Any, *, hooks: Any = None, **options: Any) -> Any:
     checkpoint saved right after the job's first step, which holds the site's locally
     trained parameters. Attach the hooks to your trainer like this::
 
-        trainer.with_training_hooks(dj.sites.trainers.tunix("s3://b/run", period=100))
+        trainer.with_training_hooks(dj.sites.trainers.tunix("s3://b/run"))
 
     Args:
       store: The bucket or folder of the run, as in `dj.sites.Site`.
