@@ -44,6 +44,8 @@ from experiments.errors import UsageError
 SITES = 3
 GRACE = 2.0
 STEP_SECONDS = 0.05
+# Gives rounds of about a second. Without a cap, dozens of sites would fill the cores.
+BYTES_PER_HOUR = 5e6
 OUTAGE = 2 * GRACE  # seconds of a failure
 LONGEST_WAIT = 240.0  # seconds without progress, after which a run hangs
 NO_END = 2**30  # the last step of a run while failures are still to come
@@ -63,7 +65,8 @@ def train(
     os.environ.update(variables)
     logging.basicConfig(filename=result.with_suffix(".log"))
     first = np.random.default_rng().normal(size=2000).astype("float32")
-    with dj.sites.Site(first, address, period=period, grace=GRACE, poll=0.3) as site:
+    pace: Any = {"period": period} if period else {"bytes_per_hour": BYTES_PER_HOUR}
+    with dj.sites.Site(first, address, grace=GRACE, poll=0.3, **pace) as site:
         params = site.params
         rng = np.random.default_rng(site.seed)
         while site.step < counters[0]:

@@ -24,6 +24,7 @@ from decentral_jax.sites._protocol._pacing import SNAPSHOT_ROUNDS
 from decentral_jax.sites._protocol._requests import (
     Create,
     Delete,
+    Get,
     List,
     Sleep,
     Steps,
@@ -167,6 +168,20 @@ class StreamingMember(Member):
             if self._offered[ended] is not None:
                 del self._offered[ended]
         return record
+
+    def _collect_merged(self, record: Record) -> Steps[list[bytes | None]]:
+        # A site that replays old rounds need not look for parts before it reads them.
+        if not self._has_awaited_record:
+            number, limits = self.position.round, self._fragment.merged_bytes
+
+            def read(part: int) -> Steps[bytes | None]:
+                limit = limits[part] + files.MAX_SEAL_BYTES
+                return (yield Get(files.merged_key(number, part), limit))
+
+            parts = yield Together([read(k) for k in range(len(limits))], width=16)
+            if all(part and files.is_intact(part) for part in parts):
+                return parts
+        return (yield from super()._collect_merged(record))
 
     def _traffic_of(self, record: Record) -> tuple[float, float]:
         """Returns this site's bytes up and down in the present round.
