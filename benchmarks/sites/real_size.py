@@ -39,9 +39,9 @@ MOVING_STEPS = 25
 PARAMETERS = sum(int(np.prod(shape)) for shape in SHAPES)
 
 
-def count_requests() -> collections.Counter:
+def count_requests() -> dict[str, float]:
     """Returns a counter of the requests from now on, and of their bytes."""
-    counts: collections.Counter = collections.Counter()
+    counts: dict[str, float] = collections.defaultdict(float)
     answer = _store._answer
 
     def counting(request: Any, store: Any) -> Any:

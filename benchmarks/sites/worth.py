@@ -124,7 +124,9 @@ def beside_simulation(
     method = Variant("sites", lambda tx: optax.chain(tx, exchange))
     contenders = {name: worth.Contender(method, options.sites)}
     memory = Memory(options.out / str(options.steps), resume=True)
-    found = worth.measure("language", task, contenders, folders, 1, memory, len)
+    found = worth.measure(
+        "language", task, contenders, folders, 1, memory, lambda part: None
+    )
     losses = {"real sites": real_loss, name: found.losses[name][0]}
     return [
         [label, f"{loss:.3f}", f"{worth.worth(loss, found.scale[0]):.2f}"]

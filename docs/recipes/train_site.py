@@ -10,7 +10,7 @@ from sklearn.datasets import load_digits
 
 import decentral_jax as dj
 
-STEPS = 20_000
+STEPS = 3000
 
 images, labels = load_digits(return_X_y=True)
 images = (images / 16).astype("float32")

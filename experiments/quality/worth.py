@@ -93,8 +93,8 @@ def with_less_decay(sites: Variant, workers: int) -> Variant:
     """Returns sites whose AdamW has its decay divided by the root of their number."""
 
     def make(tx):
-        def update(grads, state, params):
-            return tx.update(grads, state, optax.tree.scale(workers**-0.5, params))
+        def update(updates, state, params=None):
+            return tx.update(updates, state, optax.tree.scale(workers**-0.5, params))
 
         return sites.make(optax.GradientTransformation(tx.init, update))
 
@@ -153,7 +153,7 @@ def measure(
     losses = {}
     for label, (_, workers, is_headline, tasks) in contenders.items():
         if is_headline or name in tasks:
-            rate = dict(tuned).get(workers, rates[-1])
+            rate = rates[COUNTS.index(workers) if workers in COUNTS else -1]
             own_seeds = range(seeds if is_headline else 1)
             losses[label] = np.array([loss(label, rate, seed) for seed in own_seeds])
     return Worths(rates, scale, losses)

@@ -92,7 +92,9 @@ def trained(method, recipe):
 
 
 def expected_failure(method, recipe, array):
-    """Returns why the released rule misses a case, and whether it does so by far."""
+    """Returns why a rule misses a case, and whether it does so by far."""
+    if (method, recipe, array) == ("streaming sites", "sgd", "adapter_in"):
+        return "the outer step enlarges steps of SGD that a site cannot shorten", True
     if "streaming" in method:
         return None
     is_idle = array in ("unused rows", "idle expert")

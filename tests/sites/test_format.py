@@ -48,3 +48,26 @@ def test_a_long_period_has_a_momentum_of_ten_rounds():
     """No released run has such a period."""
     assert _format1.momentum(50) == 0.9
     assert _format1.fade(50, step=750, num_steps=1020) == pytest.approx(0.25)
+
+
+@pytest.mark.parametrize("changed", [None, "horizon_steps", "agreement_gain"])
+def test_a_stored_run_of_format_2_means_what_its_manifest_says(
+    changed, tmp_path, monkeypatch
+):
+    """It has no snapshot. Two sites began it, and three sites merged later rounds."""
+    with tarfile.open(ROOT / "tests/sites/format_2.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    parse = command.parse_manifest
+
+    def with_other_number(content):
+        manifest = parse(content)
+        if changed:
+            manifest["streaming"]["rule"][changed] /= 3
+        return manifest
+
+    monkeypatch.setattr(command, "parse_manifest", with_other_number)
+    file = tmp_path / "model.safetensors"
+    assert command.main([str(tmp_path / "run"), "--export", str(file)]) == 0
+    (found,) = safetensors.numpy.load_file(file).values()
+    error = np.abs(found - np.load(tmp_path / "model.npy")).max()
+    assert error > 1e-4 if changed else error < 1e-6

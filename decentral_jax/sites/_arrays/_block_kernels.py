@@ -68,7 +68,8 @@ def to_bytes(tree: Any) -> bytes:
 
 def from_bytes(pieces: Sequence[Piece], body: Body, *, is_mean: bool = False) -> list:
     """Returns views of a part: one `Message` per piece, or one `Merged`."""
-    content, end, found = np.frombuffer(body, np.uint8), 0, []
+    content: Any = np.frombuffer(body, np.uint8)
+    end, found = 0, []
     for piece in pieces:
         start, end = end, end + piece.nbytes(is_mean=is_mean)
         middle = end - HALF.itemsize * piece.blocks * (BITS + is_mean)

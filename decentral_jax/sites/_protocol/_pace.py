@@ -200,4 +200,4 @@ class Pace:
         numbers = self._seconds, delay, agreement, busy, up, down
         # Four digits keep the records short.
         rounded = [float(f"{x:.4g}") for x in numbers]
-        return Report(float(self.is_prompt), *rounded, round(time))
+        return Report(float(self.is_prompt), *rounded)._replace(time=round(time))

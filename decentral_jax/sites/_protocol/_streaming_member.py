@@ -131,7 +131,7 @@ class StreamingMember(Member):
                 yield Create(f"paces/{name}", b"")
             names = yield List("paces")
             now = yield Sleep(0.0)
-            seen = {name: seen.get(name, now) for name in names}
+            seen = {name: seen.get(name, float(now)) for name in names}
             expired = [x for x, since in seen.items() if now - since > NOTICE_LIFETIME]
             others = seen.keys() - {*expired, *old, *own}
             self._pace.asked_for_link = _longest_asked(others, "link")
