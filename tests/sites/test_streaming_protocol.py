@@ -58,6 +58,25 @@ def test_one_history_whatever_fails():
         check_schedule(seed)
 
 
+def test_a_mean_that_is_merged_again_after_the_clean_up_is_not_applied():
+    world = started(steps=30, link=0.0).run()
+    number = max(k for k, x in enumerate(records(world)) if len(x.changes) > 2)
+    last = max(key for key in world.files if key.startswith("snapshots/"))
+    hidden, answer = world.files.pop(last), world._answer
+
+    def clean_up_and_merge_again(request, site):
+        if request and request[0] == files.merged_key(number, 0):
+            world.files[request[0]] = files.seal({"without": []}, bytes(32))
+            world.files[last] = hidden
+            for key in [x for x in world.files if x.startswith("changes/")]:
+                del world.files[key]
+        return answer(request, site)
+
+    world._answer = clean_up_and_merge_again
+    world.add("z", world.now)
+    assert len(world.run().beliefs[len(records(world))]) == 1
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(10))
 def test_ten_thousand_schedules(part):

@@ -34,6 +34,7 @@ def write_and_clean_up(
     yield from write(site, position, sections, poll, width=1)
     numbers = filter(None, map(files.round_in, (yield List("snapshots"))))
     oldest_kept = max((x for x in numbers if x < position.round), default=0)
+    # Readers rely on changes being deleted before the means that were merged of them.
     for folder in "snapshots", "sections", "changes", "parts", "merged":
         old = [
             f"{folder}/{name}"

@@ -24,6 +24,7 @@ from decentral_jax.sites._protocol._pacing import SNAPSHOT_ROUNDS
 from decentral_jax.sites._protocol._requests import (
     Create,
     Delete,
+    Exists,
     Get,
     List,
     Sleep,
@@ -170,6 +171,15 @@ class StreamingMember(Member):
         return record
 
     def _collect_merged(self, record: Record) -> Steps[list[bytes | None]]:
+        parts = yield from self._read_or_merge(record)
+        # A site that has slept may merge a round again after its clean-up, with other
+        # rounding. The clean-up deletes changes first, so one that is still there
+        # shows that these parts are the original ones.
+        site = next(iter(record.changes.values())).site
+        is_original = yield Exists(files.site_key(self.position.round, site, "change"))
+        return parts if is_original else []
+
+    def _read_or_merge(self, record: Record) -> Steps[list[bytes | None]]:
         # A site that replays old rounds need not look for parts before it reads them.
         if not self._has_awaited_record:
             number, limits = self.position.round, self._fragment.merged_bytes
