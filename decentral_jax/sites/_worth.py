@@ -9,22 +9,24 @@ import math
 import numpy as np
 
 # The worth of eight sites, by how often the run exchanges its whole model.
-EXCHANGES = 10, 30, 107, 533, 1600
-WORTH_OF_EIGHT = 0.7, 1.3, 2.7, 4.6, 5.2
+EXCHANGES = 28, 100, 533, 1600
+WORTH_OF_EIGHT = 1.6, 2.6, 4.9, 5.7
 # The logarithm of the worth of other numbers of sites, as a share of that of eight.
 SITES = 1, 4, 8, 16
-SHARES = 0.0, 0.8, 1.0, 1.05
+SHARES = 0.0, 0.84, 1.0, 1.04
 # With fewer exchanges, sites may end worse than one machine.
 FEWEST_PERIODS = 30
 
 
 def estimate(sites: int, exchanges: float) -> float:
-    """Interpolates between the measurements, and does not extrapolate."""
+    """Interpolates between the measurements; with too few exchanges, it returns 1."""
+    if exchanges < FEWEST_PERIODS:
+        return 1.0
     of_eight = np.interp(math.log(exchanges), np.log(EXCHANGES), np.log(WORTH_OF_EIGHT))
     return float(np.exp(of_eight * np.interp(math.log(sites), np.log(SITES), SHARES)))
 
 
 def describe(worth: float, sites: int) -> str:
-    if sites > 1 and worth < WORTH_OF_EIGHT[EXCHANGES.index(FEWEST_PERIODS)]:
+    if sites > 1 and worth <= 1:
         return "The run has so few exchanges that one machine alone may do better."
     return f"Going by a small language model, the sites are worth {worth:.1f} machines."
