@@ -31,7 +31,6 @@ import decentral_jax as dj
 from benchmarks.support import command
 from benchmarks.support.real_size import SHAPES, memory, reset_peak_memory
 from benchmarks.support.tables import print_table
-from decentral_jax.sites._runtime import _store
 
 SITES = 4
 # The model moves only once in so many steps, to leave the cores to the exchanges.
@@ -42,7 +41,10 @@ PARAMETERS = sum(int(np.prod(shape)) for shape in SHAPES)
 def count_requests() -> dict[str, float]:
     """Returns a counter of the requests from now on, and of their bytes."""
     counts: dict[str, float] = collections.defaultdict(float)
-    answer = _store._answer
+    # Versions keep this module in different places.
+    driver = vars(sys.modules[dj.sites.Site.__module__])["Driver"]
+    store_module: Any = sys.modules[driver.__module__]
+    answer = store_module._answer
 
     def counting(request: Any, store: Any) -> Any:
         response = answer(request, store)
@@ -52,7 +54,7 @@ def count_requests() -> dict[str, float]:
         counts["up"] += len(request.content) if kind == "Create" else 0
         return response
 
-    _store._answer = counting
+    store_module._answer = counting
     return counts
 
 
