@@ -42,8 +42,9 @@ def count_requests() -> dict[str, float]:
     """Returns a counter of the requests from now on, and of their bytes."""
     counts: dict[str, float] = collections.defaultdict(float)
     # Versions keep this module in different places.
-    driver = vars(sys.modules[dj.sites.Site.__module__])["Driver"]
-    store_module: Any = sys.modules[driver.__module__]
+    package = dj.sites.__name__
+    names = [x for x in sys.modules if x.startswith(f"{package}.")]
+    store_module: Any = next(sys.modules[x] for x in names if x.endswith("._store"))
     answer = store_module._answer
 
     def counting(request: Any, store: Any) -> Any:

@@ -71,7 +71,8 @@ class Turns:
         """The bytes of a fragment's compressed change, plus those of its mean."""
         n = self._num_workers
         counts = [math.ceil(sum(x.each for x in units) / n) for units in self._groups]
-        return sum(
+        # With the mean, each worker sends two float32 norms for the diagnostics.
+        return 8 * n + sum(
             n * message_bytes(count, length, is_mean=is_mean)
             for count, length in zip(counts, self._lengths, strict=True)
             for is_mean in (False, True)

@@ -104,7 +104,7 @@ def with_less_decay(sites: Variant, workers: int) -> Variant:
 def streaming_job(ratio: int, num_steps: int) -> Variant:
     """Returns `dj.send_less` with `streaming=True`."""
     options = {"ratio": ratio, "num_steps": num_steps, "streaming": True}
-    return Variant("streaming", functools.partial(dj.send_less, **options))
+    return Variant("streaming", lambda tx: dj.send_less(tx, **options))
 
 
 def measure(

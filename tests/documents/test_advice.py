@@ -12,6 +12,8 @@ import pytest
 import decentral_jax as dj
 from decentral_jax.planning._ratios import LOSS_PERCENT
 from experiments.quality.tasks import ALL_REDUCE, RATIOS, TASKS, Method
+from experiments.quality.worth import streaming_job
+from experiments.runs.worth import Worth
 
 ROOT = Path(__file__).parents[2]
 # The pages that give advice; the others explain what each algorithm does.
@@ -45,6 +47,9 @@ def measured():
         called(lambda method=method, task=task: method.wrap(OPTIMIZER, task))
         for method in methods
         for task in TASKS.values()
+    } | {
+        called(lambda ratio=ratio: streaming_job(ratio, 100).make(OPTIMIZER))
+        for ratio in Worth.ratios
     }
 
 

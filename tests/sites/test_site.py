@@ -1,6 +1,5 @@
 """`dj.sites.Site` on a folder: its mathematics, its inputs, and its command."""
 
-import concurrent.futures
 import contextlib
 import functools
 import json
@@ -26,6 +25,7 @@ from decentral_jax.sites._arrays import _layout, _scratch
 from decentral_jax.sites._protocol import _pacing
 from decentral_jax.sites._protocol._requests import Create, Exists, Get
 from decentral_jax.sites._runtime import _periodic_background, _store
+from tests.support.sites.threads import in_threads
 
 Site = functools.partial(dj.sites.Site, poll=0.005, overlap=False)
 RANDOM = np.random.default_rng(0)
@@ -41,11 +41,6 @@ NOISE = {k: RANDOM.normal(size=(N, STEPS, *x.shape)) for k, x in START.items()}
 def local_update(params, worker, step):
     noise = {k: jnp.asarray(x, "float32")[worker, step] for k, x in NOISE.items()}
     return jax.tree.map(lambda x, e: -0.05 * (x - 1 + 3 * e), params, noise)
-
-
-def in_threads(function, count):
-    with concurrent.futures.ThreadPoolExecutor(count) as pool:
-        return list(pool.map(function, range(count)))
 
 
 @pytest.fixture

@@ -23,8 +23,8 @@ from decentral_jax.sites import _files, _site
 from decentral_jax.sites._arrays import _fragments, _own_fragments
 from decentral_jax.sites._protocol import _pace, _streaming_member
 from decentral_jax.sites._runtime import _store, _streaming_background
-from tests.sites.test_site import in_threads
 from tests.support.compressors import normal
+from tests.support.sites.threads import in_threads
 
 Site = functools.partial(dj.sites.Site, poll=0.02, overlap=False)
 # Sites compile for each shape of a piece, so most tests share this one.
@@ -102,7 +102,8 @@ def test_sites_follow_the_rule_of_the_transformation(tmp_path, small_files):
 
 def test_one_site_loses_nothing_of_its_steps_during_exchanges(tmp_path, small_files):
     found = trained(tmp_path, np.full((1, 300, 1, 1), 0.25, "f"), overlap=True)
-    np.testing.assert_allclose(found, START + 75, atol=0.05)
+    # The levels of the last change are rounded to bfloat16.
+    np.testing.assert_allclose(found - START, 75, rtol=2**-7)
 
 
 def test_a_site_with_fewer_steps_does_not_shorten_the_progress(tmp_path, small_files):

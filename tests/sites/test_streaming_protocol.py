@@ -9,8 +9,7 @@ import pytest
 from decentral_jax.sites import _files as files
 from decentral_jax.sites._protocol._pace import OVERDUE_STEPS, Report
 from decentral_jax.sites._protocol._requests import Create, Sleep
-from tests.sites.test_protocol import contributors, records
-from tests.support.sites.simulation import GRACE, Faults
+from tests.support.sites.simulation import GRACE, Faults, contributors, records
 from tests.support.sites.streaming import StreamingWorld
 
 # Seconds per byte, with which a part takes half a second.

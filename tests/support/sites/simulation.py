@@ -453,3 +453,14 @@ class World:
             case Compute(function):
                 return function()
         return None
+
+
+def records(world):
+    keys = sorted(key for key in world.files if key.startswith("rounds/"))
+    assert keys == [files.record_key(k) for k in range(len(keys))]
+    return [files.decode_record(world.files[key], k) for k, key in enumerate(keys)]
+
+
+def contributors(world):
+    """Returns the first letters of the sites of each round, such as "ab"."""
+    return ["".join(x.site[0] for x in r.changes.values()) for r in records(world)]
