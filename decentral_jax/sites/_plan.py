@@ -14,14 +14,14 @@ from decentral_jax.sites._protocol._streaming_member import SNAPSHOT_PERIODS
 from decentral_jax.sites._runtime._leaves import describe
 
 # Seconds per billion parameters for which an exchange of the whole model keeps one core
-# busy, and stalls the loop. From `benchmarks.sites.real_size`.
-CPU_STREAMING, STALL_STREAMING = 15.0, 2.0
-CPU_WITH_PERIOD, STALL_WITH_PERIOD = 45.0, 5.0
+# busy, and stalls the loop. From `benchmarks.sites.real_size`, on two busy cores.
+CPU_STREAMING, STALL_STREAMING = 50.0, 28.0
+CPU_WITH_PERIOD, STALL_WITH_PERIOD = 110.0, 34.0
 # Requests of a streaming round that follow each other.
 ROUND_TRIPS = 14
 # Requests of a site per streaming round that only ask for news, and those for the files
 # that describe changes and rounds.
-POLLS = 30
+POLLS = 25
 
 
 class _Figures(NamedTuple):
@@ -164,7 +164,7 @@ def plan(
       >>> params = jax.ShapeDtypeStruct((82_000_000,), "float32")
       >>> plan = dj.sites.plan(params, sites=4, bandwidth=6.25e6, compute=0.5)
       >>> plan.period, plan.delay
-      (36, 6)
+      (42, 7)
     """
     sites = check_int("sites", sites, minimum=1)
     if period is not None:
