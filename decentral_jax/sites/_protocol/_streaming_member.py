@@ -120,14 +120,12 @@ class StreamingMember(Member):
                 "link": self._pace.needed_for_link,
                 "cap": self._pace.needed_for_cap,
             }
-            old, own = (
-                own,
-                [
-                    f"{self.site}.{serial}.{kind}.{math.ceil(1000 * seconds)}"
-                    for kind, seconds in needs.items()
-                    if seconds
-                ],
-            )
+            old = own
+            own = [
+                f"{self.site}.{serial}.{kind}.{math.ceil(1000 * seconds)}"
+                for kind, seconds in needs.items()
+                if seconds
+            ]
             for name in own:
                 yield Create(f"paces/{name}", b"")
             names = yield List("paces")
@@ -196,7 +194,7 @@ class StreamingMember(Member):
     def _traffic_of(self, record: Record) -> tuple[float, float]:
         """Returns this site's bytes up and down in the present round.
 
-        They include its share of the next snapshot, as if it wrote all of them.
+        They include its share of the snapshots, which the mergers write in turn.
         """
         fragment = self._fragment
         others = sum(change.site != self.site for change in record.changes.values())
