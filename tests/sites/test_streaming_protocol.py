@@ -2,6 +2,7 @@
 
 import itertools
 import random
+import re
 import statistics
 
 import pytest
@@ -10,10 +11,11 @@ from decentral_jax.sites import _files as files
 from decentral_jax.sites._protocol._manifest import begin_run
 from decentral_jax.sites._protocol._pace import OVERDUE_STEPS, Report
 from decentral_jax.sites._protocol._pace_notices import NOTICE_SECONDS
+from decentral_jax.sites._protocol._pacing import Action
 from decentral_jax.sites._protocol._requests import Create, Sleep
 from tests.support.sites.simulation import GRACE, Faults, contributors, records
 from tests.support.sites.steering import SteeredStreamingWorld
-from tests.support.sites.streaming import StreamingWorld
+from tests.support.sites.streaming import StreamingSite, StreamingWorld
 
 # Seconds per byte, with which a part takes half a second.
 LINK = 1 / 16
@@ -230,6 +232,36 @@ def test_sites_say_at_the_start_if_their_exchanges_are_too_few(caplog):
         caplog.clear()
         started(steps=steps).run()
         assert caplog.text.count("they may end worse than one machine") == 3
+
+
+@pytest.mark.parametrize(("link", "pause"), [(0.0, 20.0), (LINK, 0.0)])
+def test_a_restart_is_no_reason_to_warn_of_few_exchanges(link, pause, caplog):
+    """The first steps compile, or the link is slow after enough exchanges."""
+
+    class InLongerRun(StreamingSite):
+        def join(self):
+            yield from self._job.wait_until(self.background.is_done)
+            self.background.join({"period": None, "num_steps": 200})
+            yield from self._act(Action.WAIT)
+            self._last_time = yield Sleep(pause if self.pacing.step else 0.0)
+
+    world = StreamingWorld(steps=100, quorum=2)  # where the first sites stop
+    world.kind_of_site = InLongerRun
+    for name in "ab":
+        world.add(name, step_seconds=1.0)
+    world.run()
+    world.steps = 200
+    for name in "cd":
+        world.add(name, at=world.now, step_seconds=1.0, seconds_per_byte=link)
+    assert records(world.run())[-1].step == 200
+    assert "may end worse" not in caplog.text
+
+
+def test_the_warning_of_few_exchanges_foresees_their_number(caplog):
+    world = started(steps=200).run()
+    counts = re.findall(r"only (\d+) times", caplog.text)
+    real = len(records(world)) / world.fragments
+    assert [*map(int, counts)] == pytest.approx([real] * 3, rel=0.25)
 
 
 def test_a_fork_counts_only_its_own_exchanges(caplog):

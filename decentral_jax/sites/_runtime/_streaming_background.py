@@ -13,7 +13,7 @@ from decentral_jax.sites._arrays._own_fragments import Offer, OwnFragments
 from decentral_jax.sites._arrays._streamed_model import StreamedModel
 from decentral_jax.sites._files import Change, Record
 from decentral_jax.sites._protocol._member import Timing
-from decentral_jax.sites._protocol._pace import Pace, Report
+from decentral_jax.sites._protocol._pace import Pace, Report, Usual
 from decentral_jax.sites._protocol._pace_notices import share_pace
 from decentral_jax.sites._protocol._requests import Compute, Sleep, Steps
 from decentral_jax.sites._protocol._streaming_member import StreamingMember
@@ -24,8 +24,8 @@ from decentral_jax.transforms._block_rule import kept_share
 
 logger = logging.getLogger("decentral_jax.sites")
 
-# Rounds after which a site's times are no longer those of compiling and connecting.
-SETTLING_ROUNDS = 6
+# Rounds whose steps a site counts, because the first ones include its compiling.
+SETTLING_ROUNDS = 5
 # A site warns if so many of its changes in a row have come too late.
 MOST_LATE = 8
 LOG_SECONDS = 10.0  # at least, between two lines about the pace
@@ -76,7 +76,11 @@ class StreamingBackground(Background):
         self._last = _Result(0, 0, True, [], 0.0, 0)  # that the site has heard of
         self._agreement = 0.0
         self._report = Report()
-        self._own_rounds = self._late_rounds = 0
+        self._sent_steps = 0  # in the site's last change
+        self._late_rounds = 0
+        self._round_steps = Usual()  # by which a round advances the run
+        self._counted_rounds = 0
+        self._step_before: int | None = None  # of the run, after the last round
         self._logged_at = -math.inf
         self._has_judged_run = False
 
@@ -106,6 +110,7 @@ class StreamingBackground(Background):
         """Starts to upload the fragment of a round, which `own` has."""
         offer = self.own.offers[number % len(self.model.fragments)]
         self._report = self.pace.report(delay, self._agreement, time.time())
+        self._sent_steps = change.steps
         change = change._replace(pace=self._report._asdict())
         self._uploads.append(self._driver.start(self._upload(number, change, offer)))
 
@@ -134,6 +139,7 @@ class StreamingBackground(Background):
     def _resume(self) -> Steps[None]:
         self.member.should_stop = False
         self.member.opened = yield Sleep(0.0)
+        self._step_before = None
         self._note([], 0.0, divergences=0)
         self._following = self._driver.start(self.member.follow(self._after_round))
 
@@ -167,8 +173,11 @@ class StreamingBackground(Background):
         self._agreement = self.model.fragments[number % count].agreement
         if offer and verdict.is_accepted:
             yield Compute(offer.accept)
+        self._count_steps(rounds=next_number - number)
         if offer:
-            self._log(record)
+            self._log_pace()
+            if len(record.changes) > 1 and not self._has_judged_run:
+                self._judge_run()
         yield from self._save(
             self.member.writes_snapshot, self.member.snapshot_interval
         )
@@ -190,29 +199,46 @@ class StreamingBackground(Background):
                 MOST_LATE,
             )
 
-    def _log(self, record: Record) -> None:
-        """Says how the site exchanges, and once if that is too rarely to pay."""
-        self._own_rounds += 1
-        num_steps = (self._num_steps or math.inf) - self._first_step
-        steps_done = record.step - self._first_step
-        # The worst runs end before their times have settled.
-        is_early = self._own_rounds < SETTLING_ROUNDS and steps_done < num_steps / 5
-        if is_early or not self.pace.step.value:
-            return
-        steps_per_round = max(self.pace.round.value / self.pace.step.value, 1)
-        period = len(self.model.fragments) * steps_per_round
-        if self._clock() - self._logged_at >= LOG_SECONDS:
+    def _log_pace(self) -> None:
+        # The first change of a fragment has only a part of a period.
+        has_period = self._counted_rounds >= len(self.model.fragments)
+        if has_period and self._clock() - self._logged_at >= LOG_SECONDS:
             self._logged_at = self._clock()
-            logger.info("period %.0f steps, %s", period, self._report.describe())
-        if len(record.changes) > 1 and not self._has_judged_run:
-            self._has_judged_run = True
-            if num_steps / period < FEWEST_PERIODS:
-                logger.warning(
-                    "the sites exchange their model every %.0f steps, so only %.0f "
-                    "times in this run. With fewer than %d, they may end worse than "
-                    "one machine alone: train longer, exchange only adapters, or use a "
-                    "faster link",
-                    period,
-                    num_steps / period,
-                    FEWEST_PERIODS,
-                )
+            pace = self._report.describe()
+            logger.info("period %d steps, %s", self._sent_steps, pace)
+
+    def _count_steps(self, rounds: int) -> None:
+        """Notes how far the last rounds have advanced the run.
+
+        A site's first round does not count: it begins at once, or is under way already.
+        """
+        step = self.member.position.step
+        if self._step_before is not None:
+            self._round_steps.add((step - self._step_before) / rounds)
+            self._counted_rounds += 1
+        self._step_before = step
+
+    def _judge_run(self) -> None:
+        """Warns if the past and the remaining exchanges are too few to pay."""
+        if self._num_steps is None:
+            return
+        number, step, *_ = self.member.position
+        run_steps = self._num_steps - self._first_step
+        steps_left = max(self._num_steps - step, 0)
+        round_steps, counted = max(self._round_steps.value, 1), self._counted_rounds
+        # The worst runs end before they have settled. One slow round proves nothing.
+        is_urgent = counted > 1 and counted * round_steps >= run_steps / 5
+        if counted < SETTLING_ROUNDS and steps_left and not is_urgent:
+            return
+        self._has_judged_run = True
+        rounds = number + steps_left / round_steps
+        exchanges = max(rounds // len(self.model.fragments), 1)
+        if exchanges < FEWEST_PERIODS:
+            logger.warning(
+                "the sites exchange their model every %.0f steps, so only %d times in "
+                "this run. With fewer than %d, they may end worse than one machine "
+                "alone: train longer, exchange only adapters, or use a faster link",
+                run_steps / exchanges,
+                exchanges,
+                FEWEST_PERIODS,
+            )
