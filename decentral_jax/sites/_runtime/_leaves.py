@@ -61,12 +61,35 @@ def place(leaf: np.ndarray, sharding: jax.sharding.Sharding | None) -> jax.Array
     with jax.transfer_guard("allow"):
         if sharding is None:
             return jax.device_put(leaf)
+        if _is_offloaded(sharding) and len(sharding.device_set) == 1:
+            # Otherwise, the array's type would not say in which memory it is.
+            return jax.device_put(leaf, sharding)
         return jax.make_array_from_callback(leaf.shape, sharding, lambda x: leaf[x])
+
+
+def _is_offloaded(sharding: jax.sharding.Sharding | None) -> bool:
+    """Returns whether arrays are outside their devices' memory, as in "pinned_host"."""
+    if sharding is None or sharding.memory_kind is None:
+        return False
+    device = next(iter(sharding.addressable_devices), None)
+    return device is not None and sharding.memory_kind != device.default_memory().kind
+
+
+def _on_device(shard: jax.Array) -> jax.Array:
+    """Returns a shard in the memory in which its device computes."""
+    if not _is_offloaded(shard.sharding):
+        return shard
+    [device] = shard.devices()
+    kind = device.default_memory().kind
+    return jax.device_put(shard, shard.sharding.with_memory_kind(kind))
 
 
 def add(share: float, leaf: Any, correction: np.ndarray) -> jax.Array:
     """Adds a float32 array to a share of a leaf, where that is, and keeps its dtype."""
-    addend = place(correction.reshape(leaf.shape), sharding_of(leaf))
+    correction = correction.reshape(leaf.shape)
+    if _is_offloaded(sharding_of(leaf)):
+        return add_to_rows(share, leaf, correction, 0)
+    addend = place(correction, sharding_of(leaf))
     with jax.transfer_guard("allow"):
         # Waiting frees the correction before the next one is made.
         return _add(share, leaf, addend).block_until_ready()
@@ -80,6 +103,10 @@ def _add(share: float, leaf: jax.Array, addend: jax.Array) -> jax.Array:
 def marker(leaf: Any) -> Any:
     """Returns a small array that is ready when a leaf is, and outlives its donation."""
     if not isinstance(leaf, jax.Array):
+        return None
+    if _is_offloaded(sharding_of(leaf)):
+        # A marker would need the whole shard on its device, in every step.
+        leaf.block_until_ready()
         return None
     with jax.set_mesh(None):
         return _first_entry(leaf.addressable_data(0))
@@ -111,7 +138,7 @@ def _fetch(x: jax.Array, rows: slice) -> np.ndarray:
     # The memory of a CPU can be read where it is.
     if length == len(x) or next(iter(x.devices())).platform == "cpu":
         return np.asarray(x)[rows]
-    return np.asarray(_slice(x, rows.start, length))
+    return np.asarray(_slice(_on_device(x), rows.start, length))
 
 
 def add_to_rows(share: float, leaf: Any, correction: np.ndarray, start: int) -> Any:
@@ -125,17 +152,29 @@ def add_to_rows(share: float, leaf: Any, correction: np.ndarray, start: int) -> 
 
         def corrected(data: jax.Array, index: Index) -> jax.Array:
             if not leaf.ndim:
-                return _add_at(share, data, correction, None)
+                return _add_to_shard(share, data, correction, None)
             if (found := _overlap(index, leaf.shape, rows)) is None:
                 return data
-            return _add_at(share, data, correction[found[0]], found[1].start)
+            return _add_to_shard(share, data, correction[found[0]], found[1].start)
 
         if sharding_of(leaf) is None:  # and so on one device
             return corrected(leaf, (slice(None),))
         shards = [corrected(x.data, x.index) for x in leaf.addressable_shards]
+        if _is_offloaded(leaf.sharding) and len(leaf.sharding.device_set) == 1:
+            return jax.device_put(shards[0], leaf.sharding)  # as in `place`
         return jax.make_array_from_single_device_arrays(
             leaf.shape, leaf.sharding, shards
         )
+
+
+def _add_to_shard(
+    share: float, shard: jax.Array, addend: np.ndarray, start: int | None
+) -> jax.Array:
+    result = _add_at(share, _on_device(shard), addend, start)
+    if not _is_offloaded(shard.sharding):
+        return result
+    # Waiting frees the device's copies before the next shard arrives.
+    return jax.device_put(result, shard.sharding).block_until_ready()
 
 
 @jax.jit
