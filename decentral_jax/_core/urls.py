@@ -1,4 +1,4 @@
-"""URLs that have been mistaken for paths."""
+"""URLs that have been mistaken for paths, or the other way around."""
 
 import logging
 import re
@@ -10,6 +10,12 @@ logger = logging.getLogger("decentral_jax")
 _SHORTENED = re.compile(
     r"(?:^|/)(s3a?|gc?s|az|azure|adl|abfss?|https?|file):/(?!/)(.*)"
 )
+
+
+def cut_at_delimiter(url: str) -> tuple[str, str]:
+    """Returns a URL up to its first "#" or "?", and that character, or else ""."""
+    start = re.split("[#?]", url, maxsplit=1)[0]
+    return start, url[len(start) :][:1]
 
 
 def check_not_url(name: str, path: str) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 from decentral_jax._core import bounded_json
 from decentral_jax._core.bounded_json import GIB, MIB, LimitError
-from decentral_jax._core.urls import check_not_url
+from decentral_jax._core.urls import check_not_url, cut_at_delimiter
 from decentral_jax.checkpoints._bucket import SCHEME, BucketError, BucketPath
 from decentral_jax.checkpoints._state import to_json
 
@@ -255,15 +255,36 @@ class Folder:
                 f"folder must be a directory, but {self.path} is a file: pass "
                 "another path."
             )
+        if problem := self._why_read_only():
+            if not self.path.exists():
+                raise ValueError(problem)
+            logger.warning(
+                "%s You can restore the checkpoint that is there, but it has the "
+                "arrays that were last saved to that place, by any run.",
+                problem,
+            )
         self._keep = keep
         self.run = uuid.uuid4().hex  # as in the notes of this run's checkpoints
         self._damaged: set[str] = set()  # names of folders
+
+    def _why_read_only(self) -> str | None:
+        """Says why no checkpoint may be saved here, although one may be restored."""
+        start, delimiter = cut_at_delimiter(str(self.path))
+        if not (delimiter and isinstance(self.path, BucketPath)):
+            return None
+        return (
+            f"folder={str(self.path)!r} has a {delimiter!r}, so Orbax would write the "
+            f"arrays of all checkpoints to {start!r}, over each other: save to a URL "
+            'without "#" and "?".'
+        )
 
     def claim(self, step: int, notes: str) -> tuple[str, str]:
         """Creates a new folder for a checkpoint, after all others of its step.
 
         Returns the name of the folder, and a name that no other save has.
         """
+        if problem := self._why_read_only():
+            raise ValueError(problem)
         # Find the next free attempt, and refuse to save before a later step.
         attempt = 0
         for order, folder in attempts(self.path):

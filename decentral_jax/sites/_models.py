@@ -7,7 +7,6 @@ import os
 import secrets
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import jax
@@ -21,6 +20,7 @@ from decentral_jax.sites._arrays import _plain_model
 from decentral_jax.sites._arrays._plain_model import Likes
 from decentral_jax.sites._protocol import _kept
 from decentral_jax.sites._runtime import _leaves, _reader, _store, _tree
+from decentral_jax.sites._runtime._address import folder_of
 from decentral_jax.sites._runtime._reader import Reader, StoredModel, model_of
 
 logger = logging.getLogger("decentral_jax.sites")
@@ -125,8 +125,9 @@ def keep(
 
 def manifest_of(store: str | os.PathLike | Any) -> _settings.Settings | None:
     """Returns the manifest of the run at an address; None if there is no run yet."""
-    is_path = isinstance(store, str | os.PathLike) and "://" not in os.fspath(store)
-    if is_path and not Path(store).expanduser().is_dir():
+    is_text = isinstance(store, str | os.PathLike)
+    folder = folder_of(os.fspath(store)) if is_text else None
+    if folder is not None and not folder.is_dir():
         return None
     with contextlib.closing(Reader(store)) as reader:
         return reader.settings if reader.has_run() else None

@@ -50,3 +50,19 @@ def test_a_url_that_has_become_a_path_is_refused(url):
     for path in Path(url), Path(url).absolute():
         with pytest.raises(ValueError, match="has lost a slash"):
             Folder(path, keep=2)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("name", ["try#1", "try?1"])
+def test_a_url_that_orbax_would_cut_can_only_be_restored(name, bucket, caplog):
+    with pytest.raises(ValueError, match="to 'gs://runs/try', over each other"):
+        Folder(f"gs://runs/{name}", keep=2)
+    local = Folder(bucket / name, keep=2)
+    local.claim(3, encode_notes({"run": local.run, "format": 2}))
+    local.complete(local.path / "3")
+    assert not caplog.records
+    earlier = Folder(f"gs://runs/{name}", keep=2)
+    assert "last saved to that place, by any run" in caplog.text
+    assert earlier.latest()[0] == "3"
+    with pytest.raises(ValueError, match="save to a URL without"):
+        earlier.claim(4, "{}")

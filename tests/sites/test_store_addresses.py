@@ -10,9 +10,13 @@ import numpy as np
 import pytest
 from obstore.store import LocalStore
 
-from decentral_jax.sites import Site
+from decentral_jax.__main__ import main
+from decentral_jax.sites import Site, fork, load
+from decentral_jax.sites._models import manifest_of
 from decentral_jax.sites._protocol._requests import Create, Get
 from decentral_jax.sites._runtime._store import _answer, open_store
+from tests.support.sites import s3_server
+from tests.support.sites.counting import ZEROS, count_to, value
 
 RECIPE = Path(__file__).parents[2] / "docs/recipes/serve_bucket.sh"
 
@@ -35,6 +39,48 @@ def test_a_folder_that_looks_like_a_url_and_has_files_opens(
     store = open_store("s3:/runs", create=False)
     assert "so names a local folder" in caplog.text
     assert _answer(Get("file", 9), store) == b"kept"
+
+
+def test_a_url_that_would_be_cut_is_refused(tmp_path, monkeypatch, capsys):
+    count_to(1, tmp_path, period=1)
+    with s3_server.serving(monkeypatch) as server:
+        for url in "s3://runs/try#secret", "s3://runs/try?secret#", "s3://runs/try#":
+            for call in (
+                lambda x: Site(ZEROS, x),
+                lambda x: load(x, like=ZEROS),
+                lambda x: fork(x, tmp_path / "new"),
+                lambda x: fork(tmp_path, x),
+            ):
+                with pytest.raises(ValueError, match="pass 's3://runs/try' to") as info:
+                    call(url)
+                assert "secret" not in str(info.value)
+            assert main(["check", url]) == 1
+            assert '"%23"' in capsys.readouterr().out
+    assert not server.seen
+
+
+def test_escaped_urls_are_runs_of_their_own(monkeypatch):
+    names = {"try": "try", "try%231": "try#1", "try%3F1": "try?1", "try%251": "try%1"}
+    with s3_server.serving(monkeypatch) as server:
+        for step, name in zip([4, 3, 2, 1], names, strict=True):
+            count_to(step, f"s3://runs/{name}", period=4)
+            assert value(load(f"s3://runs/{name}", like=ZEROS)) == step
+    assert {key.partition("/")[0] for key in server.files} == {*names.values()}
+
+
+@pytest.mark.parametrize(
+    "scheme", ["", pytest.param("file://", marks=pytest.mark.quick)]
+)
+def test_the_name_of_a_folder_is_taken_as_it_is(scheme, tmp_path, caplog):
+    names = ["try", "try#1", "try?1", "tr%79"]
+    for step, name in zip([4, 3, 2, 1], names, strict=True):
+        address = f"{scheme}{tmp_path}/{name}"
+        assert not caplog.records
+        assert manifest_of(address) is None
+        count_to(step, address, period=4)
+        assert value(load(address, like=ZEROS)) == step
+    assert {*os.listdir(tmp_path)} == {*names}
+    assert (f"or '{tmp_path}/try' if you mean" in caplog.text) == bool(scheme)
 
 
 @pytest.mark.parametrize("wrap", [str, LocalStore])
@@ -65,8 +111,8 @@ def test_the_providers_variables_reach_the_client(url, prefix, monkeypatch, capl
         f"{prefix}_CONNECT_TIMEOUT": "7",  # without a unit
         f"{prefix}_TIMEOUT": "900s",
     }
-    for name, value in variables.items():
-        monkeypatch.setenv(name, value)
+    for name, text in variables.items():
+        monkeypatch.setenv(name, text)
     options = open_store(url, create=True).client_options
     assert options == {"allow_http": "true", "timeout": "900s"}
     assert f"{prefix}_CONNECT_TIMEOUT is ignored" in caplog.text

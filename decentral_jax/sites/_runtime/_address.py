@@ -2,10 +2,11 @@
 
 import logging
 import os
+import urllib.parse
 from pathlib import Path
 from typing import Any
 
-from decentral_jax._core.urls import check_not_url
+from decentral_jax._core.urls import check_not_url, cut_at_delimiter
 from decentral_jax.sites._runtime._errors import said_by
 
 try:
@@ -60,7 +61,11 @@ def open_store(address: Any, *, create: bool) -> Any:
         return address
     text = os.fspath(address)
     folder = folder_of(text)
-    return _open_url(text) if folder is None else _open_folder(folder, create)
+    if folder is None:
+        return _open_url(text)
+    if text.startswith("file://"):
+        _check_literal(text, folder)
+    return _open_folder(folder, create)
 
 
 def folder_of(address: str) -> Path | None:
@@ -75,6 +80,22 @@ def folder_of(address: str) -> Path | None:
     if text == address:
         check_not_url("store", text)
     return Path(text).expanduser()
+
+
+def _check_literal(url: str, folder: Path) -> None:
+    """Warns if other programs would take a file:// URL for another folder."""
+    path = url.removeprefix("file://")
+    decoded = urllib.parse.unquote(path)
+    if decoded.startswith("localhost/"):
+        decoded = decoded.removeprefix("localhost")
+    if decoded != path:
+        logger.warning(
+            "store=%r names the folder %r, because all after file:// is a plain path: "
+            "pass that path, or %r if you mean that folder",
+            url,
+            str(folder),
+            decoded,
+        )
 
 
 def _open_folder(folder: Path, create: bool) -> LocalStore:
@@ -92,6 +113,15 @@ def _open_folder(folder: Path, create: bool) -> LocalStore:
 
 
 def _open_url(url: str) -> Any:
+    start, delimiter = cut_at_delimiter(url)
+    if delimiter:
+        # The rest may be a signature, which must not reach a log.
+        raise ValueError(
+            f"store has a {delimiter!r} after {start!r}, which ends the path of a URL, "
+            "so several addresses would name one run. For a run of its own, write "
+            f'"%23" for each "#", and "%3F" for each "?". If an earlier version has '
+            f"stored a run through this address, pass {start!r} to open it."
+        )
     # This variable counts for all providers.
     allow_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("true", "1")
     options: Any = {"timeout": REQUEST_TIMEOUT, "allow_http": allow_http}
