@@ -29,12 +29,15 @@ _REPLACED_ARGUMENTS = {
     "outer_rate": _OUTER,
 }
 
-# Characters that a terminal obeys, that reorder a line, or that cannot be encoded.
-_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+# Characters that a terminal obeys, that reorder a line, that cannot be encoded, or that
+# XML forbids.
+_CONTROL = re.compile(
+    r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff\ufffe\uffff]"
+)
 
 
 def printable(text: object) -> str:
-    """Returns text of others for a terminal, with control characters spelled out."""
+    """Returns text for a terminal or a plot, with control characters spelled out."""
     return _CONTROL.sub(lambda found: ascii(found[0])[1:-1], str(text))
 
 

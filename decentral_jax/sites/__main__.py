@@ -7,12 +7,15 @@ bytes, and metrics. No option writes to that run.
 
 import argparse
 import contextlib
+import stat
 import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, get_args
 
+import jax
+import numpy as np
 import safetensors.numpy
 
 from decentral_jax._core.wording import printable
@@ -151,9 +154,29 @@ def _export(reader: Reader, path: Path, options: argparse.Namespace) -> None:
     arrays = {name: model.leaf(x) for name, x in zip(names, paths, strict=True)}
     # Transformers refuses a file whose metadata do not name a format.
     metadata = {"step": str(model.step), "format": "pt"}
-    safetensors.numpy.save_file(arrays, path, metadata=metadata)
+    _save(arrays, metadata, path)
     print(f"wrote the model of step {model.step} to {path}")
 
 
+def _save(arrays: dict[str, np.ndarray], metadata: dict[str, str], path: Path) -> None:
+    """Writes a safetensors file with the permissions of any new file in its folder."""
+    path.touch(exist_ok=False)
+    mode = stat.S_IMODE(path.stat().st_mode)
+    path.unlink()
+    try:
+        # It renames a temporary file, which only its owner may read.
+        safetensors.numpy.save_file(arrays, path, metadata=metadata)
+    except safetensors.SafetensorError as error:
+        raise OSError(
+            f"{path} cannot be written: pass a file on a disk with enough room. It "
+            f"says: {error}"
+        ) from error
+    # Some mounts give all files one mode, and refuse to set any.
+    if stat.S_IMODE(path.stat().st_mode) != mode:
+        path.chmod(mode)
+
+
 if __name__ == "__main__":
+    # A site may be using the accelerators. A program that calls `main` keeps its own.
+    jax.config.update("jax_platforms", "cpu")
     sys.exit(main())

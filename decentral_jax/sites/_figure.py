@@ -6,6 +6,7 @@ from typing import Any
 
 from matplotlib.figure import Figure
 
+from decentral_jax._core.wording import printable
 from decentral_jax.sites._files import Record
 
 MOST_NAMES = 12  # in the legend
@@ -37,8 +38,8 @@ def draw(records: Sequence[Record], path: Path) -> None:
     for axis, (title, lines) in zip(axes, panels.items(), strict=True):
         for site, points in lines.items():
             steps, values = zip(*points, strict=True)
-            axis.plot(steps, values, label=site, **styles[site])
-        axis.set_ylabel(title, parse_math=False)
+            axis.plot(steps, values, label=printable(site), **styles[site])
+        axis.set_ylabel(printable(title), parse_math=False)
     axes[0].set_ylim(bottom=0)
     if absences:
         label = "a site is late, gone, or left out"

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from decentral_jax._core.checks import check_interval
-from decentral_jax._core.wording import counted
+from decentral_jax._core.wording import counted, printable
 from decentral_jax.topology._matrices import TOLERANCE, as_mixing_matrix, contraction
 
 if TYPE_CHECKING:
@@ -236,7 +236,8 @@ class Topology:
             font_size=8,
         )
         gap = f"gap {self.spectral_gap:.3g}"
-        ax.set_title(f"{self.name}\ndegree {self.max_degree}, {gap}", fontsize=9)
+        name = "\n".join(map(printable, str(self.name).split("\n")))
+        ax.set_title(f"{name}\ndegree {self.max_degree}, {gap}", fontsize=9)
         ax.set_axis_off()
         return ax
 

@@ -1,12 +1,15 @@
 """Text of users and of other machines acts neither as a formula nor as an escape."""
 
 import csv
+import dataclasses
 import io
 import itertools
 import json
 import types
+from xml.etree import ElementTree
 
 import pytest
+from matplotlib.figure import Figure
 from rich.console import Console
 
 import decentral_jax as dj
@@ -142,6 +145,14 @@ def test_the_progress_bar_spells_out_escapes(capsys, monkeypatch):
     shown = capsys.readouterr().out
     assert r"[red]\x1b[2J" in shown
     assert shown.replace("\n", "").isprintable()
+
+
+def test_the_plot_of_a_topology_spells_out_escapes(tmp_path):
+    figure = Figure()
+    dataclasses.replace(dj.topology.ring(3), name="".join(ESCAPES)).plot(figure.gca())
+    figure.savefig(tmp_path / "a.svg")
+    ElementTree.parse(tmp_path / "a.svg")
+    assert r"\x1b[2J" in (tmp_path / "a.svg").read_text()
 
 
 def test_errors_from_process_0_spell_out_escapes(monkeypatch):

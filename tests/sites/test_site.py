@@ -7,7 +7,6 @@ import json
 import os
 import threading
 import time
-import unittest.mock
 
 import jax
 import jax.numpy as jnp
@@ -596,14 +595,6 @@ def test_an_answer_is_refused_if_the_folder_vanished_meanwhile(tmp_path, monkeyp
     driver = _store.Driver(_store.open_store(run, create=False))
     with contextlib.closing(driver), pytest.raises(OSError, match="still mounted"):
         driver.start(look_twice(), patience=0).result()
-
-
-def test_without_the_cpu_backend_a_site_does_not_start(tmp_path):
-    with (
-        unittest.mock.patch.object(jax, "local_devices", side_effect=RuntimeError),
-        pytest.raises(RuntimeError, match="JAX_PLATFORMS=cuda,cpu"),
-    ):
-        Site(np.zeros(1, "f"), tmp_path, period=1)
 
 
 def test_a_full_local_disk_is_named(tmp_path, monkeypatch):

@@ -31,9 +31,17 @@ def cpu() -> Any:
     try:
         return jax.local_devices(backend="cpu")[0]
     except RuntimeError as error:
+        platforms = jax.config.values["jax_platforms"]
+        if platforms and "cpu" not in platforms.split(","):
+            raise RuntimeError(
+                "sites compress on the CPU, which JAX may not use here: add it to "
+                f"JAX_PLATFORMS, as in JAX_PLATFORMS={platforms},cpu."
+            ) from error
         raise RuntimeError(
-            "sites compress on the CPU, which JAX may not use here: add it to "
-            "JAX_PLATFORMS, as in JAX_PLATFORMS=cuda,cpu."
+            "sites compress on the CPU, but JAX starts all of its platforms together, "
+            "and one has failed, perhaps because another process uses the accelerator. "
+            "If this program needs no accelerator, start it with JAX_PLATFORMS=cpu. "
+            f"JAX says: {error}"
         ) from error
 
 
