@@ -62,7 +62,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-# Checks of released versions run by themselves: `check` in each of these folders.
+# Checks of released versions run by themselves: `tests/released/check`.
 collect_ignore_glob = ["tests/released*"]
 
 

@@ -44,12 +44,8 @@ jobs:
           bash -euc "$(grep '^pip install.*pytest' README.md) $ALL"
         env:
           ALL: ${{ contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name) && '--all' || '' }}
-      - name: Programs and stored data of the release ce9a44b
-        run: tests/released/check .
-      - name: Programs and stored data of the release d31333f
-        run: tests/released_d31333f/check .
-      - name: Programs and stored data of the release 55e4256
-        run: tests/released_55e4256/check .
+      - name: Programs and stored data of all releases
+        run: tests/released/check
 
   lint:
     runs-on: ubuntu-latest
