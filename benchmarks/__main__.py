@@ -17,7 +17,7 @@ Where to start
 
   How fast is the library on this machine? At most eight minutes, without any setup:
       python -m benchmarks.speed
-  Do the algorithms compute what their papers say? Without any setup:
+  Do the algorithms agree with their NumPy references? Without any setup:
       python -m benchmarks.correctness.references
   Who reaches a loss first on a slow link? As root, with PyTorch for the rivals:
       python -m benchmarks.race --torch-python PYTHON

@@ -61,9 +61,9 @@ def select(entries: Mapping[str, Entry], names: Sequence[str]) -> dict[str, Entr
 def phase_length(topology: dj.topology.Topology) -> int:
     r"""DeTAG's rounds per phase, :math:`\lceil \log(n) / (4\sqrt{1-\lambda}) \rceil`.
 
-    The paper's choice grows like twice this number. In tuning runs on digits, half of
-    the paper's choice and less performed better: a longer phase improves consensus, but
-    leaves fewer optimizer steps.
+    The paper's choice, which we know only from memory, grows like twice this number. In
+    tuning runs on digits, half of that choice and less performed better: a longer phase
+    improves consensus, but leaves fewer optimizer steps.
     """
     rounds = math.log(topology.num_workers) / (4 * math.sqrt(topology.spectral_gap))
     return max(1, math.ceil(rounds))

@@ -1,8 +1,8 @@
 """Accuracy against artificial delay: one worker computes gradients at old iterates.
 
-The setup follows the study in the APAM paper: each gradient is evaluated at one of the
-last D iterates. The experiment measures how far the accuracy falls behind, and whether
-it catches up.
+The setup follows `--max_delay D` of the program by APAM's authors: each gradient is
+evaluated at one of the last D iterates. The experiment measures how far the accuracy
+falls behind, and whether it catches up.
 """
 
 import flax.linen as nn

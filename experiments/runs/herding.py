@@ -22,13 +22,14 @@ from experiments.html_report import Chart, Series
 from experiments.settings import check_at_least
 from experiments.training.resuming import Memory
 
-# Published means of rounds 11 to 15 for 5, 10, 20, 50, and 100 workers.
-QUOTED = {
+# Means of rounds 11 to 15 for 5, 10, 20, 50, and 100 workers, from a recomputation of
+# the test. The authors give only a plot, in which D-GraB falls from about 2.6 to 2.3.
+RECOMPUTED = {
     "D-GraB": (2.59, 2.52, 2.45, 2.44, 2.26),
     "ID-GraB, pairs": (6.31, 8.50, 11.45, 17.67, 24.82),
     "ID-GraB, mean": (4.24, 6.09, 8.23, 12.60, 17.13),
 }
-QUOTED_WORKERS = (5, 10, 20, 50, 100)
+RECOMPUTED_WORKERS = (5, 10, 20, 50, 100)
 
 
 @dataclasses.dataclass
@@ -39,7 +40,7 @@ class Herding:
     """Number of vectors of all workers together."""
     dimension: int = 16
     """Number of entries per vector."""
-    shared_by: tuple[int, ...] = QUOTED_WORKERS
+    shared_by: tuple[int, ...] = RECOMPUTED_WORKERS
     """Numbers of workers that share the vectors; each gets an even number of them."""
     rounds: int = 15
     """Number of rounds over all vectors; results average the last five rounds."""
@@ -141,12 +142,12 @@ def _report(
     ax = figure.subplots()
     rows, lines, series = [], [], []
     for name, bounds in found.items():
-        published = QUOTED.get(name, (None,) * len(QUOTED_WORKERS))
-        quoted: dict[int, float | None] = dict(
-            zip(QUOTED_WORKERS, published, strict=True)
+        values = RECOMPUTED.get(name, (None,) * len(RECOMPUTED_WORKERS))
+        recomputed: dict[int, float | None] = dict(
+            zip(RECOMPUTED_WORKERS, values, strict=True)
         )
         cells = zip(options.shared_by, bounds, strict=True)
-        lines.append((name, *(_cell(of_m, quoted.get(m)) for m, of_m in cells)))
+        lines.append((name, *(_cell(of_m, recomputed.get(m)) for m, of_m in cells)))
         style = styles.STYLES[name].matplotlib()
         ax.loglog(options.shared_by, bounds.mean(1), label=name, **style)
         x, y = {"workers": options.shared_by}, {"largest prefix sum": bounds.T}
@@ -158,12 +159,14 @@ def _report(
         ]
     title = f"Herding bound, {counted(options.draws, 'draw')}"
     columns = "method", *(f"m = {m}" for m in options.shared_by)
-    note = "In parentheses the published value."
+    note = (
+        "The values in parentheses are from a recomputation of the test, not from the "
+        "authors, who give only a plot."
+    )
     if options.draws > 1:
         note = (
-            "Mean and standard deviation over draws, the lowest and highest draw, and "
-            "in parentheses the published value; † marks values outside the range of "
-            "the draws."
+            "Mean and standard deviation over draws, and the lowest and highest draw. "
+            f"{note} † marks those outside the range of the draws."
         )
     output.table("herding", report.Table(title, columns, lines, [note]))
     ax.set_xlabel("workers")
@@ -175,12 +178,12 @@ def _report(
     output.csv("herding", rows)
 
 
-def _cell(bounds: np.ndarray, quoted: float | None) -> str:
-    """Formats the bounds for one number of workers, next to the published value."""
+def _cell(bounds: np.ndarray, recomputed: float | None) -> str:
+    """Formats the bounds for one number of workers, next to the recomputed value."""
     text = report.spread(bounds, 2)
     if len(bounds) > 1:
         text += f", {bounds.min():.2f} to {bounds.max():.2f}"
-    if quoted is None:
+    if recomputed is None:
         return text
-    inside = len(bounds) == 1 or bounds.min() <= quoted <= bounds.max()
-    return f"{text} ({quoted:.2f}{'' if inside else '†'})"
+    inside = len(bounds) == 1 or bounds.min() <= recomputed <= bounds.max()
+    return f"{text} ({recomputed:.2f}{'' if inside else '†'})"

@@ -1,5 +1,7 @@
 """Herding equals the reference's order server, and training equals plain SGD."""
 
+from unittest import mock
+
 import flax.linen as nn
 import jax.numpy as jnp
 import numpy as np
@@ -35,6 +37,19 @@ def test_vectors_have_norm_one_and_mean_zero():
     np.testing.assert_allclose(np.linalg.norm(x, axis=1), 1, atol=0.02)
     np.testing.assert_allclose(x.astype(np.float64).sum(0), 0, atol=1e-3)
     assert not np.array_equal(x, herding.unit_vectors(10_000, 16, 2))
+
+
+@pytest.mark.parametrize("draws", [1, 2])
+def test_the_table_says_whose_values_it_quotes(monkeypatch, draws):
+    """The authors give only a plot, so no value may count as published."""
+    monkeypatch.setattr(herding, "plt", mock.Mock())
+    output = mock.Mock()
+    options = herding.Herding(shared_by=(5,), draws=draws)
+    herding._report({"D-GraB": np.ones((1, draws))}, options, output)
+    table = output.table.call_args.args[1].markdown()
+    assert "(2.59" in table
+    assert "recomputation" in table
+    assert "published" not in table
 
 
 @pytest.mark.slow
