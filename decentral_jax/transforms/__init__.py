@@ -23,6 +23,7 @@ from decentral_jax.transforms import (
     _error_feedback,
     _error_reset,
     _exact_phases,
+    _following,
     _gossip,
     _grab,
     _gradient_differences,
@@ -56,6 +57,7 @@ from decentral_jax.transforms._drift_correction import *
 from decentral_jax.transforms._error_feedback import *
 from decentral_jax.transforms._error_reset import *
 from decentral_jax.transforms._exact_phases import *
+from decentral_jax.transforms._following import *
 from decentral_jax.transforms._gossip import *
 from decentral_jax.transforms._grab import *
 from decentral_jax.transforms._gradient_differences import *
@@ -90,6 +92,7 @@ __all__ += _drift_correction.__all__
 __all__ += _error_feedback.__all__
 __all__ += _error_reset.__all__
 __all__ += _exact_phases.__all__
+__all__ += _following.__all__
 __all__ += _gossip.__all__
 __all__ += _grab.__all__
 __all__ += _gradient_differences.__all__

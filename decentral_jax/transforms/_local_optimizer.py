@@ -27,6 +27,7 @@ from decentral_jax.topology import Topology, TopologySchedule
 from decentral_jax.transforms._checked import states_in
 from decentral_jax.transforms._guards import WAS_FINITE, as_guard_sees
 from decentral_jax.transforms._stacks import Elementwise
+from decentral_jax.transforms._undoing import warn_if_undoing
 
 logger = logging.getLogger(__name__)
 
@@ -81,11 +82,16 @@ def local_optimizer(
     `tracked`, the optimizer gets an estimate of the workers' mean gradient.
     """
     inner = optax.with_extra_args_support(_as_optimizer(optimizer, calls_per_step))
+    needs_trial = not alone
 
     def init_fn(params):
+        nonlocal needs_trial
         check_arrays("params", params)
         state = inner.init(params)
         check_base(state, alone=alone)
+        if needs_trial and jax.tree.leaves(params):
+            needs_trial = False
+            warn_if_undoing(inner, params)
         if states_in(state, optax.MultiStepsState):
             warn_once(MULTI_STEPS_INSIDE)
         return state
