@@ -4,6 +4,9 @@ If all gradients are multiplied by a factor, the steps of SGD are multiplied by 
 factor, and those of Adam stay as they are. Their *degrees* are 1 and 0. Two things in
 an optimizer do not follow the factor, and so change their meaning: a weight decay that
 is added to the gradient, and a threshold with which the gradient is compared.
+
+Where the program does something whose effect on the scale does not follow from these
+rules, the degree is unknown, and the result says so.
 """
 
 import enum
@@ -19,18 +22,21 @@ import numpy as np
 from jax.core import Tracer
 
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._programs.interpreter import Events, Interpreter, Rule
-from decentral_jax._programs.jaxprs import UNCHANGED
+from decentral_jax._programs.interpreter import Events, Interpreter, Rule, Sources
+from decentral_jax._programs.jaxprs import UNCHANGED, run_equation
+from decentral_jax.transforms._checked import states_in
+from decentral_jax.transforms._following import FollowingState
 
 # A smaller constant only keeps a divisor from being 0, and is no threshold.
 SMALLEST_THRESHOLD = 1e-4
 
-# Primitives whose results scale as their first operand does.
+# Primitives whose results scale as their first operand does. JAX is asked about others.
 LINEAR = {
     *UNCHANGED,
     *("convert_element_type", "reduce_precision", "real", "imag", "conj", "abs"),
     *("broadcast_in_dim", "reshape", "squeeze", "transpose", "slice", "split"),
     *("reduce_sum", "reduce_max", "reduce_min", "psum", "stop_gradient", "copy"),
+    "name",
 }
 POWERS = {"sqrt": 0.5, "rsqrt": -0.5, "square": 2.0}
 SUMS = {"add", "add_any", "sub", "concatenate"}
@@ -46,10 +52,14 @@ class ScaleResponse(NamedTuple):
     decays: list[bool]
     # Whether that decay is added to the gradient, as opposed to AdamW's:
     adds_decay: list[bool]
-    # Whether the update reads the parameters for anything but such an added decay:
+    # Whether the update or the state reads the parameters for anything but that decay:
     reads_params: list[bool]
     # Whether the update is proportional to the gradient, as that of SGD is:
     is_linear: list[bool]
+    # Whether the update has no known degree, so that `is_linear` may be wrong:
+    has_unknown_degree: list[bool]
+    # Whether the update may have an added decay that `adds_decay` misses:
+    may_add_decay: list[bool]
 
 
 class _Use(enum.Flag):
@@ -74,6 +84,10 @@ class _Origin(enum.IntEnum):
     THRESHOLD = enum.auto()  # whether gradients are beyond a threshold
 
 
+# The difference of two such values leads from the parameters to a point, and is a step.
+BACK_TO_STEP = [_Origin.POINT, _Origin.PARAMS], [_Origin.GRADIENT, _Origin.PARAMS]
+
+
 class _Value(NamedTuple):
     """What is known of a value of the program."""
 
@@ -91,6 +105,11 @@ class _Value(NamedTuple):
         return self.origin == _Origin.GRADIENT and bool(self.degree)
 
     @property
+    def reads_params(self) -> bool:
+        """Whether it has the parameters other than as a decay added to a gradient."""
+        return bool(self.uses & (_Use.SCALED | _Use.OTHER))
+
+    @property
     def may_be_threshold(self) -> bool:
         if self.origin == _Origin.SETTING:
             return abs(self.number) >= SMALLEST_THRESHOLD
@@ -103,6 +122,31 @@ def _highest(values: Sequence[_Value]) -> _Origin:
 
 def _all_uses(values: Sequence[_Value]) -> _Use:
     return functools.reduce(operator.or_, (x.uses for x in values), _Use.NONE)
+
+
+def _is_linear(eqn: Any, values: Sequence[_Value]) -> bool:
+    """Returns whether JAX can transpose an equation in its operands but settings."""
+    avals = [atom.aval for atom in eqn.invars]
+    varying = [
+        k
+        for k, aval in enumerate(avals)
+        if values[k].origin > _Origin.SETTING
+        and jnp.issubdtype(aval.dtype, jnp.inexact)
+    ]
+
+    def transposed(*operands: jax.Array) -> Any:
+        def function(*arrays: jax.Array) -> Sequence[jax.Array]:
+            given = dict(zip(varying, arrays, strict=True))
+            return run_equation(eqn, [given.get(k, x) for k, x in enumerate(operands)])
+
+        arrays = [operands[k] for k in varying]
+        return jax.linear_transpose(function, *arrays)(function(*arrays))
+
+    try:
+        jax.make_jaxpr(transposed)(*avals)
+    except Exception:  # Each nonlinear primitive fails in its own way.
+        return False
+    return bool(varying)
 
 
 def _uses_in(result: _Value, name: str, operands: Sequence[_Value]) -> _Use:
@@ -198,19 +242,36 @@ class _Degrees(Interpreter[_Value]):
         return _either(values)
 
     def operation(self, eqn: Any) -> Rule:
+        shapes = [[x.aval.shape for x in atoms] for atoms in (eqn.invars, eqn.outvars)]
+
         def rule(values, events):
-            result = self._result(eqn, values, events)
-            uses = _uses_in(result, eqn.primitive.name, values)
+            name = eqn.primitive.name
+            result = self._result(name, eqn, values, events)
+            matters = any(x.is_scaled_gradient or _Use.SCALED in x.uses for x in values)
+            if (result is None or name in LINEAR) and matters:
+                is_linear = name in LINEAR or _is_linear(eqn, values)
+                # Such as a barrier, which passes on each of its operands.
+                if is_linear and shapes[0] == shapes[1]:
+                    return values
+                if is_linear and result is None:
+                    name, result = "add", _sum(values)
+            if result is None:
+                result = self.depends(values)
+            uses = _uses_in(result, name, values)
             return [result._replace(uses=uses)] * len(eqn.outvars)
 
         return rule
 
-    def _result(self, eqn: Any, values: list[_Value], events: Events) -> _Value:
-        name = eqn.primitive.name
+    def _result(
+        self, name: str, eqn: Any, values: list[_Value], events: Events
+    ) -> _Value | None:
+        """Returns None if there is no rule for the primitive."""
         if name in LINEAR:
             return values[0] if len(values) == 1 else _either(values)
         if name == "neg":
             return values[0]._replace(number=-values[0].number)
+        if name == "sub" and [x.origin for x in values] in BACK_TO_STEP:
+            return _either(values)._replace(origin=_Origin.GRADIENT)
         if name in SUMS:
             return _sum(values)
         if name in ("mul", "dot_general"):
@@ -232,7 +293,7 @@ class _Degrees(Interpreter[_Value]):
             return _Value(_Origin.THRESHOLD)
         if name in COMPARISONS | WITHOUT_SCALE:
             return _Value(_highest(values))
-        return self.depends(values)
+        return None
 
 
 def scale_response(
@@ -259,11 +320,27 @@ def scale_response(
         held = results[num_leaves:]
         first = [_Value() if x.origin <= _Origin.STATE else unknown for x in held]
         results, events = follow(follow(first)[0][num_leaves:])
-    uses = [update.uses for update in results[:num_leaves]]
+    steps = results[:num_leaves]
+
+    # The leaves of the parameters that a state reads, such as for a moving average.
+    inputs = [frozenset[int]()] * (num_leaves + num_states)
+    inputs += [frozenset([k]) for k in range(num_leaves)]
+    sources = Sources()(program, inputs)[0]
+    pairs = zip(results[num_leaves:], sources[num_leaves:], strict=True)
+    in_state = frozenset[int]().union(*(x for value, x in pairs if value.reads_params))
+    holds_model = bool(states_in(state, FollowingState))
+
+    def may_add_decay(step: _Value) -> bool:
+        # A decay of the optimizer's own model does not show as one of the parameters.
+        hides_decay = step.degree is None or (holds_model and step.degree == 1)
+        return step.reads_params and (hides_decay or step.origin == _Origin.POINT)
+
     return ScaleResponse(
         has_threshold=bool(events),
-        decays=[_Use.DECAY in x for x in uses],
-        adds_decay=[_Use.ADDED in x for x in uses],
-        reads_params=[bool(x & (_Use.SCALED | _Use.OTHER)) for x in uses],
-        is_linear=[update.degree == 1 for update in results[:num_leaves]],
+        decays=[_Use.DECAY in x.uses for x in steps],
+        adds_decay=[_Use.ADDED in x.uses for x in steps],
+        reads_params=[x.reads_params or k in in_state for k, x in enumerate(steps)],
+        is_linear=[x.degree == 1 for x in steps],
+        has_unknown_degree=[x.degree is None for x in steps],
+        may_add_decay=[*map(may_add_decay, steps)],
     )

@@ -2,15 +2,19 @@
 
 import functools
 import inspect
+import logging
 
 import jax
+import jax.ad_checkpoint
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
 
 import decentral_jax as dj
+from decentral_jax.algorithms._send_less_warnings import warn_of_limits
 from decentral_jax.transforms._gradient_scale import scale_response
+from decentral_jax.transforms._shortened_steps import ShortenedSteps
 from tests.support.optax_optimizers import OPTIMIZERS, initial_params
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -86,8 +90,13 @@ def test_sgd_with_weight_decay_reaches_the_optimum():
 
 
 SCHEDULE_FREE = functools.partial(optax.contrib.schedule_free_sgd, 0.1)
-TABLE = {"embedding": jnp.ones((3, 2)), "kernel": jnp.ones((2, 2))}
-ONLY_KERNEL = {"embedding": False, "kernel": True}
+AVERAGE = optax.GradientTransformation(
+    optax.tree.zeros_like,
+    lambda updates, state, params: (
+        updates,
+        optax.incremental_update(params, state, 1),
+    ),
+)
 # Words of the warning, the optimizer, and the algorithm that the warning advises.
 WARNED = {
     "clipping": (
@@ -110,10 +119,15 @@ WARNED = {
         optax.lars(0.1, weight_decay=0.5),
         lambda: optax.chain(DECAY, send_less(optax.lars(0.1))),
     ),
-    "table": (
-        "decays embedding, so",
-        ADAMW,
-        lambda: send_less(optax.adamw(0.1, mask=ONLY_KERNEL)),
+    "a penalty without a factor": (
+        "cannot tell whether this optimizer then adds a weight decay",
+        optax.chain(optax.stateless_with_tree_map(jnp.add), SGD),
+        lambda: optax.chain(optax.stateless_with_tree_map(jnp.add), send_less(SGD)),
+    ),
+    "an average of the weights": (
+        "add the decay first",
+        optax.chain(DECAY, SGD, AVERAGE),
+        lambda: optax.chain(DECAY, send_less(optax.chain(SGD, AVERAGE))),
     ),
 }
 
@@ -122,7 +136,7 @@ WARNED = {
 @pytest.mark.parametrize("name", WARNED)
 def test_init_warns_once_and_the_remedy_is_silent(name, caplog):
     words, optimizer, remedy = WARNED[name]
-    params = TABLE if name == "table" else {"kernel": TABLE["kernel"]}
+    params = {"kernel": jnp.ones((2, 2))}
     tx = send_less(optimizer)
     for _ in range(2):
         jax.eval_shape(tx.init, params)
@@ -130,6 +144,89 @@ def test_init_warns_once_and_the_remedy_is_silent(name, caplog):
         assert words in message
     jax.eval_shape(remedy().init, params)
     assert len(caplog.messages) == 1
+
+
+def test_the_state_of_an_optimizer_gets_the_parameters_as_they_are():
+    tx = send_less(optax.chain(DECAY, SGD, AVERAGE))
+
+    def step(params):
+        return tx.update(params, tx.init(params), params)[1][1][-1]
+
+    average = jax.vmap(step, axis_name="workers")(jnp.full((N, 2), 3.0))
+    np.testing.assert_array_equal(average, 3)
+
+
+@pytest.mark.parametrize("name", ["embedding", "kernel"])
+def test_the_name_of_a_decayed_array_does_not_matter(name, caplog):
+    caplog.set_level(logging.INFO, "decentral_jax")
+    send_less(ADAMW).init({name: jnp.ones((3, 2))})
+    (record,) = caplog.records
+    assert record.levelno == logging.INFO
+    assert "cannot tell whether a decayed array has rows" in record.message
+
+
+def constrained(x):
+    mesh = jax.sharding.Mesh(jax.devices()[:1], "x")
+    return jax.lax.with_sharding_constraint(x, jax.NamedSharding(mesh, jax.P()))
+
+
+# Functions of the gradient `g` and the parameters `p`, whose result SGD receives. Each
+# doubles with its arguments, so a decay in it must be scaled with the gradient.
+SPELLINGS = {
+    "constraint": lambda g, p: constrained(g) + 0.5 * p,
+    "constraint on the parameters": lambda g, p: g + 0.5 * constrained(p),
+    "barrier": lambda g, p: optax.tree.add_scale(*barrier(g, p)),
+    "name": lambda g, p: jax.ad_checkpoint.checkpoint_name(g, "g") + 0.5 * p,
+    "device_put": lambda g, p: jax.device_put(g, jax.memory.Space.Device) + 0.5 * p,
+    "padding": lambda g, p: jnp.pad(g, 1)[1:-1] + 0.5 * p,
+    "reversal": lambda g, p: g[::-1][::-1] + 0.5 * p,
+    "indices": lambda g, p: g[jnp.arange(2)] + 0.5 * p,
+    "assignment": lambda g, p: g.at[0].set(0) + 0.5 * p,
+    "stack": lambda g, p: jnp.stack([g, g]).mean(0) + 0.5 * p,
+    "smoothing": lambda g, p: jnp.convolve(g, jnp.ones(2), "same") + 0.5 * p,
+    "transform": lambda g, p: jnp.fft.irfft(jnp.fft.rfft(g), 2) + 0.5 * p,
+    "running sum": lambda g, p: jnp.cumsum(g) + 0.5 * p,
+    "centralization": lambda g, p: g - g.mean() + 0.5 * p,
+    "division": lambda g, p: g + p / 2,
+    "no factor": lambda g, p: g + p,
+    "difference": lambda g, p: g - -0.5 * p,
+    "mask": lambda g, p: g + jnp.where(jnp.arange(2) > 0, 0.5 * p, 0),
+    "nan_to_num": lambda g, p: jnp.nan_to_num(g) + 0.5 * p,
+    "sorting": lambda g, p: jnp.sort(g)[::-1] + 0.5 * p,
+    "logarithms": lambda g, p: jnp.sign(g) * jnp.exp(jnp.log(abs(g))) + 0.5 * p,
+    "loop": lambda g, p: jax.lax.map(lambda x: x[0] + 0.5 * x[1], (g, p)),
+    "branch": lambda g, p: jax.lax.cond(p[0] > 0, lambda: g, lambda: -g) + 0.5 * p,
+}
+# All others must be read.
+MAY_BE_UNCLEAR = "division", "no factor", "mask", "sorting", "logarithms", "branch"
+
+
+def barrier(g, p):
+    g, p = jax.lax.optimization_barrier((g, p))
+    return g, 0.5, p
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("name", SPELLINGS)
+def test_each_spelling_of_a_decay_is_read_or_named(name, caplog):
+    optimizer = optax.chain(optax.stateless(SPELLINGS[name]), SGD)
+    grads, params = jnp.array([3.0, -0.3]), jnp.array([1.0, 1.0])
+    tx = ShortenedSteps(optax.with_extra_args_support(optimizer), warn_of_limits)
+    found, _ = jax.jit(tx.by(1 / N).update)(grads, tx.init(params), params)
+    if name in MAY_BE_UNCLEAR and "add the decay first" in caplog.text:
+        return
+    expected, _ = jax.jit(optimizer.update)(grads, optimizer.init(params), params)
+    np.testing.assert_allclose(found, expected / N, rtol=1e-5)
+    assert tx.linear_leaves(params) == [True]
+    assert not caplog.messages
+
+
+def test_streaming_says_if_it_cannot_tell_sgd_from_adam(caplog):
+    optimizer = optax.chain(optax.stateless(lambda g, _: jnp.sort(g)), SGD)
+    send_less(optimizer).init(jnp.ones(2))
+    assert not caplog.messages
+    send_less(optimizer, streaming=True).init(jnp.ones(2))
+    assert "cannot tell whether this optimizer's steps grow" in caplog.text
 
 
 def test_an_optimizer_that_needs_arguments_is_examined_in_its_first_step(caplog):
