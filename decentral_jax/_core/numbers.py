@@ -243,6 +243,21 @@ def mark_one_start(
         _start_marker(axes)(count, *traced)
 
 
+def mark_move(updates: PyTree) -> None:
+    """Marks updates that lead to an exchanged model, and so must not be scaled.
+
+    `Workers.spmd` finds the mark in the jaxpr, and sees how the step uses them. The
+    mark compiles to nothing.
+    """
+    if traced := [x for x in jax.tree.leaves(updates) if isinstance(x, Tracer)]:
+        move_to_exchanged_model(*traced)
+
+
+@jax.jit
+def move_to_exchanged_model(*updates: jax.Array) -> None:
+    """Its name is the mark of `mark_move`."""
+
+
 @functools.cache
 def _start_marker(axes: tuple[str, ...]) -> Callable[..., None]:
     def marker(*arrays: jax.Array) -> None:

@@ -284,6 +284,7 @@ def average_parameters(
         active=exchange is None,
         weighted=topology is None,
         elementwise=True,
+        moves=True,
     )
 
 

@@ -140,6 +140,7 @@ def compressed_gossip(
         like="public",
         active=True,
         elementwise=not (compressor.whole_model or is_modified(compressor)),
+        moves=True,
     )
 
 

@@ -106,6 +106,7 @@ def gossip(
         active=True,
         allows_complex=True,
         elementwise=True,
+        moves=True,
     )
 
 

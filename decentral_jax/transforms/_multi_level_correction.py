@@ -102,4 +102,5 @@ def multi_level_correction(
         *("multi_level_correction", init_fn, update_fn),
         like="correction",
         elementwise=True,
+        moves=True,
     )
