@@ -1,12 +1,7 @@
 """Mistakes of a site's program that the site can see, and their remedies."""
 
-import contextlib
 import logging
 import math
-import weakref
-from typing import Any
-
-import numpy as np
 
 from decentral_jax.sites._protocol._pacing import LASTING
 from decentral_jax.sites._runtime._background import Arrival
@@ -41,20 +36,45 @@ def report_arrival(
         )
 
 
-def is_own_start(first: np.ndarray, given: np.ndarray, common: np.ndarray) -> bool:
-    """Returns whether a site's first step has left from the model that it has passed.
-
-    All three are samples. If the models are only a step or two apart, it does no harm.
-    """
-    with np.errstate(all="ignore"):
-        return bool(3 * np.linalg.norm(first - given) < np.linalg.norm(first - common))
-
-
 def report_own_start() -> None:
     logger.warning(
         "this site has taken a step from its own params, which would undo the run's "
         "progress, and continues from the common model instead: start your loop with "
-        "params = site.params"
+        "params = site.params. If the optimizer holds a model of its own, such as "
+        "master weights, wrap it in dj.follow_exchanges"
+    )
+
+
+def report_undone_exchanges(leaf: str) -> None:
+    logger.warning(
+        "this site's steps undo what the exchanges bring to %r, so the run may end "
+        "worse than one machine. Continue from the result of site.sync. If the "
+        "optimizer holds master weights, wrap it in dj.follow_exchanges, or give Site "
+        "these weights. If each step overwrites the leaf, as with the scales of fp8 "
+        "layers, mark that state with the argument untrained",
+        leaf,
+    )
+
+
+def report_model_in_optimizer(leaf: str) -> None:
+    logger.warning(
+        "the optimizer's state holds a model at %r, which exchanges do not reach, as "
+        "with master weights and schedule-free optimizers: wrap the optimizer in "
+        "dj.follow_exchanges. Evaluate the common model, and not one from that state",
+        leaf,
+    )
+
+
+def report_unaligned(counters: list[str], step: int, *, is_known: bool) -> None:
+    """Names counters that are not at the run's step. Some are known to be right so."""
+    logger.log(
+        logging.INFO if is_known else logging.WARNING,
+        "this site has jumped to step %d, and leaves these counters of its optimizer "
+        "alone, because it cannot tell what they mean: %s. If a schedule reads one, "
+        "set it before each step, as in optax.tree.set(opt_state, "
+        "gradient_step=jnp.int32(site.step)), or use optax.scale_by_schedule",
+        step,
+        ", ".join(counters),
     )
 
 
@@ -85,22 +105,3 @@ def check_progress(fruitless: int) -> None:
             "optimizer.init(params)` to its loop. If it has that, lower the learning "
             "rate, or go back with dj.sites.fork. A fork also accepts larger changes."
         )
-
-
-class Sightings:
-    """Remembers after which step a site has last seen each array, while that exists."""
-
-    def __init__(self) -> None:
-        self._steps = 0
-        self._seen: dict[int, tuple[weakref.ref, int]] = {}
-
-    def note_step(self) -> None:
-        self._steps += 1
-
-    def note(self, array: Any) -> None:
-        key, seen = id(array), self._seen
-        with contextlib.suppress(TypeError):  # a scalar of NumPy has no weak reference
-            seen[key] = weakref.ref(array, lambda _: seen.pop(key, None)), self._steps
-
-    def is_earlier(self, array: Any) -> bool:
-        return self._seen.get(id(array), (None, self._steps))[1] < self._steps

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NoReturn, Self, get_args
 
 import jax
-import numpy as np
 from jax.core import Tracer
 
 from decentral_jax._core.checks import (
@@ -40,6 +39,7 @@ from decentral_jax.sites._runtime._stream import Stream
 from decentral_jax.sites._runtime._streaming_background import StreamingBackground
 from decentral_jax.sites._runtime._tree import ModelTree, Named
 from decentral_jax.sites._settings import Outer
+from decentral_jax.sites._watch import Watch
 
 logger = logging.getLogger("decentral_jax.sites")
 
@@ -120,7 +120,9 @@ class Site:
       Array([10., 10.], dtype=float32)
     """
 
-    _background: Any = None  # except in the first process
+    # These two are None except in the first process.
+    _background: Any = None
+    _watch: Any = None
 
     def __init__(
         self,
@@ -162,9 +164,10 @@ class Site:
         self._hosts = _leaves.hosts_of(params)
         self.seed = self._hosts.tell(lambda: secrets.randbits(31))
         self.name = self._hosts.tell(lambda: f"{name}-{self.seed:08x}")
-        self._sightings = _mistakes.Sightings()
         self._preemption: Preemption | None = None
         self._alignments = 0
+        self._steps_taken = 0
+        self._has_named_counters = False
         self._needs_new_optimizer = False
 
         def connect() -> None:
@@ -176,6 +179,7 @@ class Site:
                 self._background = PeriodicBackground(*common)
             self._background.keep_every = keep_every
             self._background.copy_model = self._copy_common
+            self._watch = Watch(self._tree)
 
         self._hosts.tell(connect)
         self._is_open = True
@@ -205,7 +209,8 @@ class Site:
         Inside the loop, use it only for evaluation: it lacks this site's latest steps.
         """
         params = self._tree.put_together(self._exchange.common())
-        self._sightings.note(self._tree.largest_leaf(params))
+        if self._watch:
+            self._watch.note_common(params)
         return params
 
     @property
@@ -236,9 +241,9 @@ class Site:
         """Returns a state of an optax optimizer whose schedules are at `Site.step`.
 
         Call it before each step, so that all sites follow one schedule, also after a
-        restart or a jump. Other counters, such as Adam's, stay as they are. It does not
-        wait for the devices. With nnx, call
-        `nnx.update(optimizer, site.align(nnx.state(optimizer)))`.
+        restart or a jump. Other counters, such as Adam's, stay as they are, and the
+        site logs their names. It waits for the devices only in a few first calls. With
+        nnx, call `nnx.update(optimizer, site.align(nnx.state(optimizer)))`.
 
         Raises:
           ValueError: If `optax.MultiSteps` is in the middle of an update. A step of a
@@ -252,7 +257,9 @@ class Site:
                 "run too fast: call site.align and site.sync once per update, and not "
                 "once per micro-batch."
             )
-        return _schedules.with_schedules_at(opt_state, self.step)
+        opt_state = _schedules.with_schedules_at(opt_state, self.step)
+        self._look_at_optimizer(opt_state, has_jumped=self.step > self._steps_taken)
+        return opt_state
 
     def sync(
         self,
@@ -288,11 +295,14 @@ class Site:
             _mistakes.report_own_start()
             params = self.params
         self._exchange.note_step(weight, metrics)
-        self._sightings.note_step()
-        largest = self._tree.largest_leaf(params)
-        self._sightings.note(largest)
-        params = self._carry_out(self._exchange.after_step(largest), params)
-        self._sightings.note(self._tree.largest_leaf(params))
+        self._steps_taken += 1
+        actions = self._exchange.after_step(self._tree.largest_leaf(params))
+        if self._watch:
+            self._watch.note_step(params)
+        given, params = params, self._carry_out(actions, params)
+        if self._watch and params is not given:
+            self._watch.note_exchange(params)
+        del given
         if self._is_preempted():
             logger.warning("this site has got SIGTERM, and hands in its work")
             self._leave_and_end(params)
@@ -384,10 +394,9 @@ class Site:
         arrival = Arrival(*self._hosts.tell(lambda: self._background.arrival))
         num_steps = self._settings["num_steps"]
         check_first_step(step, arrival.step, num_steps, arrival.period)
-        given = self._exchange.sample(self._tree.checked(params))
-        common = self._exchange.common_sample() if self._hosts.is_first else given
-        differs = self._hosts.tell(lambda: not np.array_equal(given, common))
-        self._starts = (given, common) if differs else None  # until the first step
+        leaves, common_leaf = self._tree.checked(params), self._exchange.common_leaf
+        differs = self._hosts.tell(lambda: self._watch.note_start(leaves, common_leaf))
+        self._may_start_wrong = differs  # until the first step
         if self._hosts.is_first:
             _mistakes.report_arrival(
                 arrival, step, num_steps, is_new=is_new, differs=differs
@@ -414,11 +423,29 @@ class Site:
 
     def _is_own_start(self, params: PyTree) -> bool:
         """Returns whether a loop has just begun, and not from the common model."""
-        if not (starts := self._starts):
+        if not self._may_start_wrong:
             return False
-        first = self._exchange.sample(self._tree.take_apart(params))
-        self._starts = None
-        return self._hosts.tell(lambda: _mistakes.is_own_start(first, *starts))
+        first = self._tree.placed_as_before(params)
+        self._may_start_wrong = False
+        return self._hosts.tell(lambda: self._watch.is_own_start(first))
+
+    def _is_earlier(self, params: PyTree) -> bool:
+        """Returns whether parameters have the values of a step before the last one."""
+        try:
+            leaves = self._tree.placed_as_before(params)
+            return self._hosts.tell(lambda: self._watch.is_earlier(leaves))
+        except (ValueError, RuntimeError):
+            # Another tree, or donated arrays: an error only if they are needed.
+            return False
+
+    def _look_at_optimizer(self, opt_state: PyTree, *, has_jumped: bool) -> None:
+        """Reports what the run cannot reach in an aligned state, before a step."""
+        if not self._watch:
+            return
+        self._watch.note_optimizer(opt_state)
+        if has_jumped and not self._has_named_counters:
+            self._has_named_counters = True
+            _schedules.report_left_behind(opt_state, self.step)
 
     def _carry_out(self, actions: Iterator[Any], params: PyTree) -> PyTree:
         """Carries out the actions after a step, and returns the site's parameters."""
@@ -440,7 +467,7 @@ class Site:
         self, actions: Callable[[], Iterator[Any]], params: PyTree
     ) -> None:
         self._check_usable(params)
-        if self._sightings.is_earlier(self._tree.largest_leaf(params)):
+        if self._is_earlier(params):
             _mistakes.report_earlier_model()
             self._exchange.forget_steps()
             params = self.params

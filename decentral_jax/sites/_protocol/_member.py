@@ -64,7 +64,6 @@ class Member(Follower):
 
     Attributes:
       own_untrained: The site's untrained leaves, which go with its first fragment.
-      began_at_zero: Whether the site knows that the run's first model was all zeros.
     """
 
     def __init__(self, site: str, manifest: bytes, model: Model, timing: Timing):
@@ -74,10 +73,11 @@ class Member(Follower):
         # Whether the present round's record is new, so that nothing is merged yet.
         self._has_awaited_record = False
         self._listed: dict[int, list[Change]] = {}  # by recent round
+        # By fragment, the sites whose last steps in it have been left out as too large.
+        self._retrying: list[set[str]] = [set() for _ in model.fragments]
         self._warned_of_quorum = -1, 0.0  # in which round, after how many seconds
         self._replay_unit = 1
         self.own_untrained: bytes | None = None
-        self.began_at_zero = False
 
     @property
     def lacks_quorum(self) -> bool:
@@ -124,6 +124,9 @@ class Member(Follower):
         oldest = number - len(self.model.fragments) * _outliers.RECENT_ROUNDS
         self._listed = {k: x for k, x in self._listed.items() if k >= oldest}
         self._listed[number] = [*record.changes.values()]
+        retrying = self._retrying[number % len(self._retrying)]
+        retrying -= {change.site for change in record.changes.values() if change.steps}
+        retrying |= {x for x, fault in record.left_out.items() if fault == "too large"}
 
     def _await_snapshot(self, fault: str) -> Steps[bool]:
         if (yield from self._load_later_snapshot()):
@@ -254,7 +257,7 @@ class Member(Follower):
             [*changes.values()],
             recent,
             self.model.squared_norm,
-            began_at_zero=self.began_at_zero,
+            self._retrying[self.position.round % len(self._retrying)],
         )
         left_out |= dict.fromkeys(sorted(too_large), "too large")
         sound = {

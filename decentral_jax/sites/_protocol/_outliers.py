@@ -1,14 +1,15 @@
 """Which changes are far too large to come from sound training.
 
-A change that is far longer than most of its round is. With fewer sites, or if most have
-diverged, no single comparison suffices: the only other site may be warming up, and all
-sites may raise their learning rate. So a change must then be longer than the model
-itself, too, or vastly longer than both the others and the recent ones.
+A length alone cannot tell: a schedule may raise the rate, layers may be unfrozen, and a
+model may begin tiny. But all sites follow one schedule, so a site that has come at
+least as far is a *witness* to how long a sound change is at that step. A change that no
+other sites outvote counts, unless it would leave nothing of the model. Even then, it
+counts if its site comes to such a change once more from the common model.
 """
 
 import math
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from decentral_jax.sites._files import Change
 from decentral_jax.sites._protocol._requests import Compute, Steps
@@ -19,10 +20,10 @@ VAST = 100.0
 RECENT_ROUNDS = 8  # of the same fragment
 # With fewer of them that have changes, the run has no usual length yet.
 FEWEST_RECENT = 3
-# Pruning a model, or drawing it anew, moves it by less than so many times its length.
-MOST_MODELS = 2.0
-# A model that began at zero is only as long as its changes, such as in a warm-up.
-MOST_MODELS_FROM_ZERO = 1000.0
+# The share of the model's length up to which a change is not worth the doubt.
+HARMLESS = 0.05
+# A change of so many times the model's length leaves nothing of it.
+ERASING = 1000.0
 
 Rounds = Sequence[Sequence[Change]]
 
@@ -31,22 +32,36 @@ def too_large(
     changes: Sequence[Change],
     recent: Rounds,
     squared_norm: Callable[[], float],
-    *,
-    began_at_zero: bool,
+    retrying: Collection[str],
 ) -> Steps[set[str]]:
-    """Returns the sites to leave out. `squared_norm` computes that of the model."""
-    models = MOST_MODELS_FROM_ZERO if began_at_zero else MOST_MODELS
-    moving, found = _moving(changes), set()
+    """Returns the sites to leave out.
+
+    Args:
+      changes: Of the round.
+      recent: Those of the last rounds with its fragment.
+      squared_norm: Computes that of the model.
+      retrying: The sites whose last steps in this fragment were too large.
+    """
+    moving = _moving(changes)
+
+    def is_too_large(change: Change) -> Steps[bool]:
+        others = [x for x in moving if x is not change]
+        witnesses = [[x for x in others if x.step >= change.step]]
+        if len(moving) >= 3 and _is_longer(change, [moving], OUTLIER):
+            if _is_longer(change, witnesses, OUTLIER):
+                return True
+            return change.squared_norm > HARMLESS**2 * (yield Compute(squared_norm))
+        if is_unusual(change, recent, VAST) and _is_longer(change, witnesses, VAST):
+            return True
+        is_odd = is_unusual(change, recent) or _is_longer(change, [others], OUTLIER)
+        if not is_odd or change.site in retrying:
+            return False
+        return change.squared_norm > ERASING**2 * (yield Compute(squared_norm)) > 0
+
+    found = set()
     for change in moving:
-        others = [[x for x in moving if x is not change]]
-        is_outvoted = len(moving) >= 3 and _is_longer(change, [moving], OUTLIER)
-        is_vast = is_unusual(change, recent, VAST) and _is_longer(change, others, VAST)
-        if is_outvoted or is_vast:
+        if (yield from is_too_large(change)):
             found.add(change.site)
-        elif is_unusual(change, recent) or _is_longer(change, others, OUTLIER):
-            limit = models**2 * (yield Compute(squared_norm))
-            if change.squared_norm > limit > 0:
-                found.add(change.site)
     return found
 
 

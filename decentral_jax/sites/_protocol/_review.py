@@ -4,7 +4,8 @@ import logging
 from collections.abc import Callable
 from typing import NamedTuple
 
-from decentral_jax.sites._files import Change, Record
+from decentral_jax._core.wording import printable
+from decentral_jax.sites._files import Record
 from decentral_jax.sites._protocol import _outliers
 from decentral_jax.sites._protocol._manifest import FORK
 from decentral_jax.sites._protocol._requests import Compute, Steps
@@ -46,8 +47,6 @@ class Reviewer:
 
     def __init__(self, site: str):
         self._site = site
-        self._has_warned_of_twin = False
-        self._last_twins: list[str] | None = None  # None before the site's first round
         self._last_fault: str | None = None  # since the site's steps last counted
         self._needs_new_optimizer = False
         self.fruitless = 0
@@ -83,10 +82,9 @@ class Reviewer:
                 "continues from the common model. If site.has_diverged, begin with a "
                 "new state of the optimizer, too",
                 number,
-                verdict.fault,
+                printable(verdict.fault),
             )
         for own in (change for change in changes if change.site == self._site):
-            self._look_for_twin(own, record)
             if _outliers.is_unusual(own, recent):
                 logger.warning(
                     "this site's change in round %d is more than %.0f times as large "
@@ -98,19 +96,3 @@ class Reviewer:
                     FORK,
                     number,
                 )
-
-    def _look_for_twin(self, own: Change, record: Record) -> None:
-        twins = [
-            change.site
-            for change in record.changes.values()
-            if change is not own and change.squared_norm == own.squared_norm > 0
-        ]
-        # In thousands of rounds, two norms are sometimes equal by chance.
-        last, self._last_twins = self._last_twins, twins
-        if twins and last in (None, twins) and not self._has_warned_of_twin:
-            self._has_warned_of_twin = True
-            logger.warning(
-                "the changes of this site and of %s are equal, so one of them is "
-                "wasted: give each site other batches, such as with site.seed",
-                twins[0],
-            )

@@ -22,6 +22,7 @@ from decentral_jax.sites._protocol._probe import check_store
 from decentral_jax.sites._protocol._requests import Compute, Get, Sleep, Steps, Together
 from decentral_jax.sites._protocol._review import Reviewer, Verdict, judge
 from decentral_jax.sites._protocol._transfers import Sections
+from decentral_jax.sites._protocol._twins import Twins
 from decentral_jax.sites._runtime._reader import UPLOADS
 from decentral_jax.sites._runtime._store import FIRST_PATIENCE, Driver
 
@@ -69,6 +70,7 @@ class Background(abc.ABC):
         self._timing = timing
         self.stored: dict[str, Any] = {}
         self.reviewer = Reviewer(name)
+        self._twins = Twins(name)
         self._presence = Presence(name)
         self._keeping: list[concurrent.futures.Future] = []
         self._first_step = 0  # of the run, not of this site
@@ -180,7 +182,6 @@ class Background(abc.ABC):
         manifest, own = parse_manifest(content), first_digests(first, untrained)
         is_own = own.items() <= manifest.items()
         self.member = self._new_member(content, settings)
-        self.member.began_at_zero = is_own and not self.model.squared_norm()
         self._first_step = first_step_of(manifest)
         self._num_steps = settings.get("num_steps")
         self._in_touch = self._driver.start(self._presence.keep_in_touch())
@@ -210,6 +211,7 @@ class Background(abc.ABC):
         verdict = yield from judge(record, self._name, is_finite)
         recent = yield from self.member.recent_changes(number)
         self.reviewer.note(number, record, verdict, recent)
+        yield from self._twins.note(number, record, self.model)
         return verdict
 
     def _save(self, is_snapshot_due: bool, interval: int) -> Steps[None]:

@@ -5,7 +5,7 @@ import copy
 import functools
 import logging
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -21,7 +21,6 @@ logger = logging.getLogger("decentral_jax.sites")
 
 # Seconds for which the first process waits before it tells the others to wait on.
 WAIT = 1.0
-SAMPLE = 256  # entries of each leaf, by which to tell models apart
 
 
 class NoQuorumError(Exception):
@@ -109,15 +108,9 @@ class Exchange(abc.ABC):
         self._weights = []
         self.pacing.forget_steps()
 
-    def sample(self, leaves: Named) -> np.ndarray:
-        """Returns the first entries of all trained leaves, in the first process."""
-        first_rows = (self._hosts.gather(leaves[x], slice(0, 1)) for x in self._numbers)
-        return _first_entries(first_rows)
-
-    def common_sample(self) -> np.ndarray:
-        """Returns the same of the common model. Only the first process may call it."""
-        leaves = map(self._background.model.leaf, self._numbers.values())
-        return _first_entries(np.atleast_1d(leaf)[:1] for leaf in leaves)
+    def common_leaf(self, name: str) -> np.ndarray:
+        """Returns a trained leaf of the common model, in the first process."""
+        return self._background.model.leaf(self._numbers[name])
 
     def common(self) -> Named:
         """Returns a copy of the whole common model."""
@@ -142,7 +135,7 @@ class Exchange(abc.ABC):
         def leaf(name: str) -> jax.Array:
             like = self._tree.trained[name]
             array = self._hosts.spread(
-                lambda: self._background.model.leaf(self._numbers[name]),
+                lambda: self.common_leaf(name),
                 like["shape"],
                 jnp.dtype(like["dtype"]),
             )
@@ -206,10 +199,6 @@ class Exchange(abc.ABC):
     def _begin_change(self) -> None:
         self._weights = []
         self._metrics = {}
-
-
-def _first_entries(arrays: Iterable[np.ndarray]) -> np.ndarray:
-    return np.concatenate([x.ravel()[:SAMPLE].astype(np.float64) for x in arrays])
 
 
 def _is_weight(weight: Any) -> bool:

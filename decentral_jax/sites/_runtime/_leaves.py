@@ -61,13 +61,13 @@ def place(leaf: np.ndarray, sharding: jax.sharding.Sharding | None) -> jax.Array
     with jax.transfer_guard("allow"):
         if sharding is None:
             return jax.device_put(leaf)
-        if _is_offloaded(sharding) and len(sharding.device_set) == 1:
+        if is_offloaded(sharding) and len(sharding.device_set) == 1:
             # Otherwise, the array's type would not say in which memory it is.
             return jax.device_put(leaf, sharding)
         return jax.make_array_from_callback(leaf.shape, sharding, lambda x: leaf[x])
 
 
-def _is_offloaded(sharding: jax.sharding.Sharding | None) -> bool:
+def is_offloaded(sharding: jax.sharding.Sharding | None) -> bool:
     """Returns whether arrays are outside their devices' memory, as in "pinned_host"."""
     if sharding is None or sharding.memory_kind is None:
         return False
@@ -77,7 +77,7 @@ def _is_offloaded(sharding: jax.sharding.Sharding | None) -> bool:
 
 def _on_device(shard: jax.Array) -> jax.Array:
     """Returns a shard in the memory in which its device computes."""
-    if not _is_offloaded(shard.sharding):
+    if not is_offloaded(shard.sharding):
         return shard
     [device] = shard.devices()
     kind = device.default_memory().kind
@@ -87,7 +87,7 @@ def _on_device(shard: jax.Array) -> jax.Array:
 def add(share: float, leaf: Any, correction: np.ndarray) -> jax.Array:
     """Adds a float32 array to a share of a leaf, where that is, and keeps its dtype."""
     correction = correction.reshape(leaf.shape)
-    if _is_offloaded(sharding_of(leaf)):
+    if is_offloaded(sharding_of(leaf)):
         return add_to_rows(share, leaf, correction, 0)
     addend = place(correction, sharding_of(leaf))
     with jax.transfer_guard("allow"):
@@ -104,7 +104,7 @@ def marker(leaf: Any) -> Any:
     """Returns a small array that is ready when a leaf is, and outlives its donation."""
     if not isinstance(leaf, jax.Array):
         return None
-    if _is_offloaded(sharding_of(leaf)):
+    if is_offloaded(sharding_of(leaf)):
         # A marker would need the whole shard on its device, in every step.
         leaf.block_until_ready()
         return None
@@ -160,7 +160,7 @@ def add_to_rows(share: float, leaf: Any, correction: np.ndarray, start: int) -> 
         if sharding_of(leaf) is None:  # and so on one device
             return corrected(leaf, (slice(None),))
         shards = [corrected(x.data, x.index) for x in leaf.addressable_shards]
-        if _is_offloaded(leaf.sharding) and len(leaf.sharding.device_set) == 1:
+        if is_offloaded(leaf.sharding) and len(leaf.sharding.device_set) == 1:
             return jax.device_put(shards[0], leaf.sharding)  # as in `place`
         return jax.make_array_from_single_device_arrays(
             leaf.shape, leaf.sharding, shards
@@ -171,7 +171,7 @@ def _add_to_shard(
     share: float, shard: jax.Array, addend: np.ndarray, start: int | None
 ) -> jax.Array:
     result = _add_at(share, _on_device(shard), addend, start)
-    if not _is_offloaded(shard.sharding):
+    if not is_offloaded(shard.sharding):
         return result
     # Waiting frees the device's copies before the next shard arrives.
     return jax.device_put(result, shard.sharding).block_until_ready()

@@ -17,11 +17,15 @@ from decentral_jax.sites._settings import DTYPES, is_numeric
 Named = dict[str, Any]  # leaves by their paths
 
 
+def path_name(path: Any) -> str:
+    return jax.tree_util.keystr(path, simple=True, separator="/")
+
+
 def named(params: PyTree) -> Named:
     """Returns the leaves by their paths, in the order of the tree."""
     leaves = {}
     for path, leaf in jax.tree.leaves_with_path(params):
-        name = jax.tree_util.keystr(path, simple=True, separator="/")
+        name = path_name(path)
         if name in leaves:
             raise ValueError(f"params has two leaves at {name!r}: rename one of them.")
         leaves[name] = leaf
@@ -70,12 +74,34 @@ class ModelTree:
         self.untrained = _checked_untrained(dict(x for x, mark in pairs if mark))
         self.shardings = {name: _leaves.sharding_of(x) for name, x in leaves.items()}
         largest = max(self.trained, key=lambda name: nbytes(self.trained[name]))
-        self._largest = [*leaves].index(largest)
+        self._numbers = {name: k for k, name in enumerate(leaves)}
+        self._largest = self._numbers[largest]
 
     def largest_leaf(self, params: PyTree) -> Any:
         """Returns the largest trained leaf of a tree, without checking the tree."""
         leaves = jax.tree.leaves(params)
         return leaves[self._largest] if self._largest < len(leaves) else None
+
+    def select(self, params: PyTree, names: list[str]) -> list[Any] | None:
+        """Returns some leaves of a tree; None if a quick look shows another tree."""
+        leaves = jax.tree.leaves(params)
+        if len(leaves) != len(self._numbers):
+            return None
+        selected = [leaves[self._numbers[name]] for name in names]
+        shapes = [list(getattr(leaf, "shape", [None])) for leaf in selected]
+        return selected if shapes == [self._likes[x]["shape"] for x in names] else None
+
+    def placed_as_before(self, params: PyTree) -> Named:
+        """Returns the same as `checked`, where the leaves of `shardings` were."""
+
+        def placed(leaf: Any, sharding: jax.sharding.Sharding | None) -> Any:
+            if sharding is None or sharding == _leaves.sharding_of(leaf):
+                return leaf
+            with jax.transfer_guard("allow"):
+                return jax.device_put(leaf, sharding)
+
+        leaves = self.checked(params)
+        return {name: placed(x, self.shardings[name]) for name, x in leaves.items()}
 
     def checked(self, params: PyTree) -> Named:
         """Returns the leaves of a tree, if it is like the first one."""
@@ -104,17 +130,19 @@ class ModelTree:
 
 def _marks(untrained: PyTree, params: PyTree) -> list[bool]:
     """Returns for each leaf whether it is untrained."""
+    # `jax.tree.broadcast` would construct the user's classes from booleans.
+    marks, top = jax.tree.flatten(untrained)
     try:
-        marks = jax.tree.leaves(jax.tree.broadcast(untrained, params))
+        sizes = [len(jax.tree.leaves(part)) for part in top.flatten_up_to(params)]
     except (ValueError, TypeError):
-        marks = []
-    is_whole = len(marks) == len(jax.tree.leaves(params))
+        sizes = []
+    is_whole = sum(sizes) == len(jax.tree.leaves(params))
     if not is_whole or not all(isinstance(x, bool | np.bool_) for x in marks):
         raise ValueError(
             "untrained must have the structure of the top of params, with True or "
             "False for each part: for a pair (params, batch_stats), pass (False, True)."
         )
-    return marks
+    return [mark for mark, size in zip(marks, sizes, strict=False) for _ in range(size)]
 
 
 def _checked_trained(likes: Likes) -> Likes:

@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, Self, TypeVar
 
 import jax
-import jax.numpy as jnp
 
 from decentral_jax._core.checks import check_int
 from decentral_jax._core.numbers import PyTree
@@ -92,6 +91,7 @@ class Guest:
         self._is_in_step = False  # whether the trainer has the site's own parameters
         self._counter = 0  # the field `step`, which is on a device
         self._has_trained = False
+        self._has_jumped = False  # whether the guest has ever changed that field
         self.site: Site | None = None
         self.has_ended = False
         self.has_diverged = False
@@ -109,10 +109,13 @@ class Guest:
     @jax.transfer_guard("allow")
     def before_step(self, state: State) -> State:
         """Returns the state for the next step, which may donate it."""
-        self._take(state)
+        site = self._take(state)
         self._is_in_step = True
-        own = jax.tree.map(jnp.copy, self._common) if self.has_ended else self._own
-        return self._give(state, own)
+        if self.has_ended:
+            return self._give(state, jax.tree.map(_copy, self._common))
+        state = self._give(state, self._own)
+        site._look_at_optimizer(_field(state, "opt_state"), has_jumped=self._has_jumped)
+        return state
 
     @jax.transfer_guard("allow")
     def after_step(
@@ -201,6 +204,7 @@ class Guest:
         fields = {"params": model} if self._further_field is None else model
         if self._counter != self.step:
             self._counter = self.step
+            self._has_jumped = True
             opt_state = _field(state, "opt_state")
             fields["opt_state"] = _schedules.with_schedules_at(opt_state, self.step)
             fields["step"] = jax.tree.map(self._step_like, _field(state, "step"))
@@ -289,6 +293,10 @@ def _check_first_update(opt_state: PyTree) -> None:
             "schedules inside it run too fast after this site's counter has jumped: "
             "accumulate the gradients within one step of the trainer"
         )
+
+
+def _copy(leaf: jax.Array) -> jax.Array:
+    return jax.device_put(leaf, sharding_of(leaf), may_alias=False)
 
 
 def _rebuilt(tree: PyTree) -> PyTree:

@@ -1,0 +1,295 @@
+"""A site goes by what it observes of a program, and says what it cannot tell."""
+
+import functools
+import logging
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx, struct
+
+import decentral_jax as dj
+from benchmarks.support.master_weights import with_master_weights
+from decentral_jax.sites._files import Change
+from decentral_jax.sites._protocol._outliers import too_large
+from tests.support.compressors import normal
+from tests.support.sites.counting import PERIODS, SHAPE, ZEROS, Site, count_to
+from tests.support.sites.threads import in_threads
+
+pytestmark = pytest.mark.usefixtures("standard_promotion")
+
+START = normal(SHAPE, seed=1000)
+MASTER = with_master_weights(optax.sgd(0.01))
+SCHEDULE_FREE = optax.contrib.schedule_free_sgd(0.01)
+UNDONE, HELD = "undo what the exchanges bring", "holds a model at"
+
+
+@jax.numpy_dtype_promotion("standard")  # also in threads
+def step(tx, params, state, grads):
+    updates, state = tx.update(grads, state, params)
+    return optax.apply_updates(params, updates), state
+
+
+def train_two(folder, period, tx, *, aligns, steps=40):
+    """Two sites are pulled apart, so that each exchange moves them."""
+    take_step = jax.jit(functools.partial(step, tx))
+
+    def train(i):
+        with Site(START, folder, period=period, quorum=2) as site:
+            params = site.params
+            state = tx.init(params)
+            while site.step < steps:
+                grads = normal(SHAPE, seed=i) + normal(SHAPE, seed=site.step + 99 * i)
+                state = site.align(state) if aligns else state
+                params, state = take_step(params, state, grads)
+                params = site.sync(params)
+            site.finish(params)
+
+    in_threads(train, 2)
+
+
+# Optimizers that hold a model
+
+
+@pytest.mark.parametrize("follows", [False, True])
+@PERIODS
+def test_steps_that_undo_exchanges_are_named(period, follows, tmp_path, caplog):
+    tx = dj.follow_exchanges(MASTER) if follows else MASTER
+    train_two(tmp_path, period, tx, aligns=False)
+    assert [UNDONE in x for x in caplog.messages] == [True] * 2 * (not follows)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("tx", "is_held"),
+    [
+        (SCHEDULE_FREE, True),
+        (dj.follow_exchanges(SCHEDULE_FREE), False),
+        (optax.adam(0.01), False),
+    ],
+    ids=["schedule-free", "following", "adam"],
+)
+def test_a_model_in_the_aligned_state_is_named(tx, is_held, tmp_path, caplog):
+    train_two(tmp_path, None, tx, aligns=True, steps=6)
+    assert [f"{HELD} 'z'" in x for x in caplog.messages] == [True] * 2 * is_held
+
+
+def test_the_aligned_state_may_hold_the_exchanged_model(tmp_path, caplog):
+    """That is the other way to train with master weights."""
+    with Site(START, tmp_path) as site:
+        state = MASTER.init(site.params)
+        while site.step < 6:
+            state = site.align(state)
+            _, state = MASTER.update(normal(SHAPE, seed=site.step), state, START)
+            state["master"] = site.sync(state["master"])
+        site.finish(state["master"])
+    assert not caplog.messages
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("follows", [False, True])
+def test_a_late_job_with_master_weights_continues_the_run(follows, tmp_path, caplog):
+    options = {"num_steps": 24, "outer": "average", "overlap": False, "poll": 0.005}
+    with Site(ZEROS + 100, tmp_path, **options) as site:
+        site.leave(site.sync(site.params))
+    tx = dj.follow_exchanges(MASTER) if follows else MASTER
+    state = {"params": ZEROS, "opt_state": tx.init(ZEROS), "step": 0}
+    with dj.sites.trainers.Guest(tmp_path, **options) as guest:
+        while state["step"] < 24:
+            state = guest.before_step(state)
+            params, opt_state = step(tx, state["params"], state["opt_state"], ZEROS + 1)
+            new = {"params": params, "opt_state": opt_state, "step": state["step"] + 1}
+            state = guest.after_step(new)
+    assert ("dj.follow_exchanges" in caplog.text) != follows
+    if follows:
+        np.testing.assert_allclose(state["params"], 100 - 23 * 0.01, rtol=1e-5)
+
+
+@pytest.mark.parametrize("is_marked", [False, True])
+def test_state_that_each_step_overwrites_is_named(is_marked, tmp_path, caplog):
+    model = {"w": START, "scales": START}
+    untrained = {"w": False, "scales": is_marked}
+    with Site(model, tmp_path, untrained=untrained) as site:
+        model = site.params
+        while site.step < 20:
+            new = normal(SHAPE, seed=site.step)
+            model = site.sync({"w": model["w"] + 0.01 * new, "scales": new})
+        site.finish(model)
+    told = ["to 'scales'" in x and "untrained" in x for x in caplog.messages]
+    assert told == [True] * (not is_marked)
+
+
+# Counters
+
+
+def ramp(step):
+    return jnp.where(step < 10, 1, 2)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("tx", "named"),
+    [
+        (optax.MultiSteps(optax.adam(0.1), ramp), "gradient_step"),
+        (optax.conditionally_mask(optax.sgd(0.1), ramp), "step"),
+        (optax.contrib.prodigy(ramp), "count"),
+        (optax.adamw(ramp), None),
+        (optax.inject_hyperparams(optax.adam)(lambda t: 0.1 * ramp(t)), None),
+    ],
+    ids=["MultiSteps", "conditionally_mask", "prodigy", "adamw", "injected"],
+)
+def test_align_names_once_the_counters_that_it_leaves(tx, named, tmp_path, caplog):
+    with Site(ZEROS, tmp_path, step=50) as site:
+        caplog.clear()
+        caplog.set_level(logging.INFO, "decentral_jax.sites")
+        site.align(site.align(tx.init(ZEROS)))
+    (record,) = caplog.records
+    assert record.levelno == (logging.WARNING if named else logging.INFO)
+    assert f"mean: {named}." in record.message if named else "count" in record.message
+
+
+def test_a_counter_that_the_program_sets_or_that_has_not_jumped_is_not_named(
+    tmp_path, caplog
+):
+    state = optax.MultiSteps(optax.sgd(0.1), ramp).init(ZEROS)
+    count_to(2, tmp_path / "run")
+    with Site(ZEROS, tmp_path / "run") as site:
+        site.align(optax.tree.set(state, gradient_step=jnp.int32(site.step)))
+    with Site(ZEROS, tmp_path / "new") as site:
+        site.align(state)
+    optimizer = nnx.Optimizer(
+        nnx.Dict(w=nnx.Param(ZEROS)), optax.adam(ramp), wrt=nnx.Param
+    )
+    with Site(ZEROS, tmp_path / "run") as site:
+        site.align(nnx.state(optimizer))
+    assert not caplog.messages
+
+
+# Values, and not objects
+
+
+@pytest.mark.parametrize(
+    "copy", [jnp.copy, jax.device_get], ids=["on the devices", "on the host"]
+)
+@PERIODS
+def test_finish_knows_a_copy_of_an_earlier_model(period, copy, tmp_path, caplog):
+    """The largest leaf is frozen, and so is the first row of the other one."""
+    split = jax.NamedSharding(
+        jax.sharding.Mesh(jax.devices()[:2], "x"), jax.P(None, "x")
+    )
+    start = jax.device_put([np.zeros((64, 32), "float32"), ZEROS], split)
+    trained = jax.device_put(
+        ZEROS + (np.arange(8) > 0)[:, None].astype("float32"), split
+    )
+    with Site(start, tmp_path, period=period) as site:
+        params = site.params
+        while site.step < 6:
+            params = site.sync([params[0], params[1] + trained])
+            if site.step == 2:
+                best = jax.tree.map(copy, params)
+        common = site.params
+        np.testing.assert_array_equal(site.finish(best)[1], common[1])
+    assert "these params are of an earlier step" in caplog.text
+
+
+@PERIODS
+def test_finish_takes_a_copy_of_the_last_model_or_a_further_step(period, tmp_path):
+    for further in 0, 1:
+        with Site(ZEROS, tmp_path / str(further), period=period) as site:
+            params = site.sync(site.sync(site.sync(site.params + 1) + 1) + 1)
+            final = site.finish(np.asarray(params) + further)
+        assert (final == 3 + further).all()
+
+
+def test_an_own_start_shows_also_if_the_first_rows_are_equal(tmp_path, caplog):
+    trained = ZEROS + (np.arange(8) > 0)[:, None].astype("float32")
+    with Site(ZEROS, tmp_path) as site:
+        site.finish(site.sync(site.params + 10 * trained))
+    with Site(ZEROS, tmp_path) as site:
+        np.testing.assert_array_equal(site.finish(site.sync(trained)), 10 * trained)
+    assert "start your loop with params = site.params" in caplog.text
+
+
+@struct.dataclass
+class Checked:
+    kernel: jax.Array
+    bias: jax.Array
+
+    def __post_init__(self):
+        assert self.kernel.shape[1:] == self.bias.shape
+
+
+def test_the_classes_of_a_model_get_nothing_but_arrays(tmp_path):
+    model = Checked(jnp.ones((2, 3)), jnp.ones(3))
+    both, tx = (model, model), optax.adam(ramp)
+    options = {"untrained": (False, True), "must_match": {"base": model}}
+    with Site(both, tmp_path, **options) as site:
+        site.align(site.align(tx.init(model)))
+        site.keep("best", site.finish(site.sync(jax.tree.map(jnp.add, both, both))))
+    assert (dj.sites.load(tmp_path, like=both, at="best")[0].bias == 2).all()
+
+
+# Lengths of changes
+
+
+@pytest.mark.parametrize("first_rate", [1e-3, 1e-7])
+@PERIODS
+def test_a_tiny_model_may_rise_to_a_normal_rate(period, first_rate, tmp_path, caplog):
+    """Only a change that would erase the model has to come twice."""
+    with Site(first_rate * 20 * START, tmp_path, period=period) as site:
+        params = site.params
+        while site.step < 30:
+            rate = first_rate if site.step < 10 else 0.3
+            params = site.sync(params - rate * (params - 1))
+        np.testing.assert_allclose(site.finish(params), 1, atol=0.05)
+    assert ("leaves out" in caplog.text) == (first_rate < 1e-3)
+
+
+def left_out(*changes):
+    """Takes the last step and the length of each change, after tiny ones."""
+
+    def change(site, step, length):
+        return Change(site, "", step, 10, 10.0, length**2, {})
+
+    changes = [change(str(k), *x) for k, x in enumerate(changes)]
+    program = too_large(changes, [[change("0", 0, 1e-4)]] * 8, lambda: 100.0**2, ())
+    try:
+        request = next(program)
+        while True:
+            request = program.send(request.function())
+    except StopIteration as end:
+        return end.value
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("others", [1, 2])
+def test_only_a_site_that_has_come_as_far_shows_a_change_to_be_too_large(others):
+    """A schedule restarts, or layers are unfrozen, at step 100."""
+    assert left_out((102, 1.0), *[(99, 1e-4)] * others) == set()
+    assert left_out((102, 1.0), *[(102, 1e-4)] * others) == {"0"}
+    assert left_out((102, 1.0), *[(102, 1.0)] * others) == set()
+
+
+def test_sites_that_are_behind_still_outvote_a_harmful_change():
+    assert left_out((102, 50.0), (99, 1e-4), (99, 1e-4)) == {"0"}
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("kind", ["signs", "rounding", "one fragment"])
+def test_sites_with_other_batches_are_no_twins(kind, tmp_path, caplog):
+    def train(i):
+        with Site(ZEROS + 1, tmp_path, quorum=2) as site:
+            params = site.params
+            while site.step < 6:
+                own = np.sign(normal(SHAPE, seed=site.step + 99 * i)) / 64
+                if kind == "rounding":
+                    own = ZEROS + 2**-23
+                elif kind == "one fragment":
+                    own[:4] = 2**-6
+                params = site.sync(params + own)
+            site.finish(params)
+
+    in_threads(train, 2)
+    assert "are equal" not in caplog.text
