@@ -16,6 +16,7 @@ from decentral_jax._core.nnx import check_merged, values
 from decentral_jax._core.numbers import PyTree, wide
 from decentral_jax._core.states import (
     children_with_paths,
+    is_optimizer_state,
     received_params,
     stands_for_leaves,
     told,
@@ -67,7 +68,8 @@ def eval_params(
       Array([1.5, 1.5, 1.5, 1.5], dtype=float32)
     """
     given = require_params(params, "eval_params")
-    if any(map(_is_state, jax.tree.leaves(params, is_leaf=_is_state))):
+    nodes = jax.tree.leaves(params, is_leaf=is_optimizer_state)
+    if any(map(is_optimizer_state, nodes)):
         raise TypeError(
             "params must be the parameters, got the state of an optimizer: call "
             "eval_params(opt_state, params)."
@@ -144,14 +146,6 @@ def _left_out(opt_state: optax.OptState, params: PyTree) -> list[bool]:
 
     visit(opt_state, ours=False)
     return [out and not kept for out, kept in zip(left_out, covered, strict=True)]
-
-
-def _is_state(node: object) -> bool:
-    """Returns whether a node is the state of an optimizer."""
-    if isinstance(node, optax.LookaheadParams):
-        return False
-    modules = ("optax.", "decentral_jax.")
-    return hasattr(node, "_fields") and type(node).__module__.startswith(modules)
 
 
 def _evaluation_of(node: Any) -> Callable[[PyTree], PyTree] | None:

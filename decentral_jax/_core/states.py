@@ -32,6 +32,14 @@ def told(state: Any, name: str) -> Any:
     return getattr(state, name) if hasattr(type(state), name) else DEFAULTS[name]
 
 
+def is_optimizer_state(node: object) -> bool:
+    """Returns whether a node is an optimizer state of optax or of this library."""
+    if isinstance(node, optax.LookaheadParams):
+        return False
+    modules = ("optax.", "decentral_jax.")
+    return hasattr(type(node), "_fields") and type(node).__module__.startswith(modules)
+
+
 def children_with_paths(node: PyTree) -> list[tuple[Any, PyTree]]:
     """Returns the children of a node, each after its path; none for a leaf."""
     pairs = jax.tree.leaves_with_path(node, is_leaf=lambda x: x is not node)

@@ -125,16 +125,11 @@ def check_ties(tree: PyTree) -> None:
 def report_copies(tree: PyTree) -> None:
     """Logs what goes wrong if all workers get copies, once for each place.
 
-    - With equal PRNG keys, all workers draw the same numbers.
     - Numbers that Equinox modules hold become arrays, but a size must stay a number.
     - `nnx.ModelAndOptimizer` updates its own copy of the model.
     - Some algorithms keep states whose sum over workers means something. Copies of a
       new one are right, because it is zero.
     """
-    for path, x in jax.tree.leaves_with_path(tree):
-        raw = np.shape(x) == (2,) and jnp.result_type(x) == np.uint32
-        if raw or is_key(x):
-            _report_once(EQUAL_KEYS, jax.tree_util.keystr(path) or "the top")
     for path, module in outermost(tree, "Module", "equinox"):
         for place, x in jax.tree.leaves_with_path(module):
             if isinstance(x, int | float):
@@ -180,10 +175,6 @@ def first_of(places: Sequence[str]) -> str:
     return places[0] + f" and {counted(others, 'other array')}" * bool(others)
 
 
-EQUAL_KEYS = (
-    "all workers get the same PRNG key at %s, and will draw the same numbers, such as "
-    "dropout masks, unless the step uses jax.random.fold_in(key, dj.worker_index())"
-)
 NUMBER = (
     "the number at %s of an Equinox module becomes an array, which fails where the "
     "model needs a number, such as a size: call model, static = eqx.partition(model, "

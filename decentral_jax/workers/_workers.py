@@ -191,7 +191,8 @@ class Workers:
 
         If the tree holds a PRNG key, all workers get the same key. To give each worker
         its own random numbers, call
-        `jax.random.fold_in(key, dj.worker_index(workers.axis_name))` in the step.
+        `jax.random.fold_in(key, dj.worker_index(workers.axis_name))` in the step. The
+        first call of a step warns if it draws the same numbers on all workers.
 
         With several processes, each one copies its own tree to its own workers, so all
         must pass equal values. The first call of a step warns if they have not.

@@ -30,26 +30,6 @@ def reports(caplog):
     return caplog
 
 
-@pytest.mark.parametrize("key", [jax.random.key(0), jax.random.PRNGKey(0)])
-def test_equal_keys_are_reported(key, reports):
-    """All workers would drop the same units."""
-    for _ in range(2):
-        dj.Workers(2).replicate({"params": jnp.ones(2), "dropout": key})
-    assert len(reports.messages) == 1
-    assert "same PRNG key at ['dropout']" in reports.messages[0]
-    assert "jax.random.fold_in(key, dj.worker_index())" in reports.messages[0]
-    dj.Workers(2).replicate(nnx.Dropout(0.5, rngs=nnx.Rngs(0)))
-    assert len(reports.messages) == 2
-
-
-def test_nothing_else_is_reported(reports):
-    dj.Workers(1).replicate(jax.random.key(0))
-    keys = jax.random.split(jax.random.key(0), 2)
-    dj.Workers(2).shard(keys)
-    dj.Workers(2).replicate({"count": np.uint32(3), "pair": np.ones(2, np.int32)})
-    assert not reports.messages
-
-
 def test_a_model_apart_from_its_optimizer_is_reported(reports):
     model = linear_layer(2, 2)
     optimizer = nnx.ModelAndOptimizer(model, optax.sgd(0.1))
