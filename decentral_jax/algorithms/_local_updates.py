@@ -17,6 +17,7 @@ from decentral_jax._core.checks import (
 from decentral_jax._exchange.axis import AxisName
 from decentral_jax.algorithms._slow_momentum import slow_momentum_sgd, with_mean_rate
 from decentral_jax.topology import AnyTopology, complete
+from decentral_jax.transforms._late_changes import with_check_of_delay
 from decentral_jax.transforms._local_optimizer import (
     Optimizer,
     OptimizerLike,
@@ -287,7 +288,8 @@ def diloco(
       exchange: A transformation that averages the changes of the workers' models, in
         place of the default all-reduce. For example, pass
         `dj.error_feedback(compressor)`. You cannot combine `exchange` with `topology`
-        or `wire_dtype`.
+        or `wire_dtype`. With strong compression, the default `outer` can diverge, and
+        `init` warns: pass `outer=optax.sgd(1.0)` then.
       wire_dtype: Dtype to which messages are rounded, such as "bfloat16".
       axis_name: Name of the worker axis.
 
@@ -321,6 +323,8 @@ def diloco(
         wire_dtype=wire_dtype,
         axis_name=axis_name,
     )
+    if exchange is not None:
+        averaging = with_check_of_delay(averaging, outer, exchange, axis_name)
     return optax.chain(local_optimizer(optimizer), averaging)
 
 

@@ -1,0 +1,100 @@
+"""`dj.diloco` warns if its outer momentum gets the workers' changes too late."""
+
+import logging
+
+import jax
+import jax.numpy as jnp
+import optax
+import pytest
+
+import decentral_jax as dj
+from decentral_jax.transforms._late_changes import delay_of, gain_of
+
+compression = dj.compression
+PARAMS = {"hidden": jnp.ones((32, 64)), "output": jnp.ones((64, 10))}
+STRONG = dj.error_feedback(compression.random_block(4))
+
+
+def test_gain_and_delay_are_those_of_the_equations():
+    assert gain_of(optax.sgd(0.5, 0.75), "workers") == pytest.approx(2, 1e-4)
+    # A moving average with the decay d is d / (1 - d) steps late.
+    late = optax.chain(dj.average_gradients(), optax.ema(0.75, debias=False))
+    assert delay_of(late, (8, 8), "workers") == pytest.approx(3, 1e-3)
+
+
+def test_init_warns_inside_a_step_and_with_two_axes(warnings):
+    workers = dj.Workers({"hub": 2, "worker": 2})
+    axis = {"axis_name": workers.axis_name}
+    exchange = dj.error_feedback(compression.random_block(4), **axis)
+    tx = dj.diloco(0.1, period=2, exchange=exchange, outer=optax.sgd(1.0), **axis)
+    tx.init(PARAMS)
+    assert not warnings.messages
+    tx = dj.diloco(0.1, period=2, exchange=exchange, **axis)
+    workers.spmd(tx.init).eval_shape(workers.replicate(PARAMS))
+    (message,) = warnings.messages
+    assert "applies each change 7.0 times" in message
+    assert "pass outer=optax.sgd(1.0)" in message
+
+
+def test_an_exchange_that_cannot_be_measured_still_works(warnings):
+    warnings.set_level(logging.INFO, "decentral_jax")
+    labels = {"hidden": "few", "output": "all"}
+    exchange = optax.partition({"few": STRONG, "all": dj.average_gradients()}, labels)
+    dj.diloco(0.1, period=2, exchange=exchange).init(PARAMS)
+    assert [record.levelname for record in warnings.records] == ["INFO"]
+    assert "cannot tell" in warnings.text
+
+
+def final_loss(tx):
+    """Trains a small classifier to give the labels of another one."""
+
+    def model(seed):
+        keys = dict(zip(PARAMS, jax.random.split(jax.random.key(seed)), strict=True))
+        return jax.tree.map(
+            lambda key, x: jax.random.normal(key, x.shape) / len(x) ** 0.5, keys, PARAMS
+        )
+
+    def logits(params, x):
+        return jax.nn.relu(x @ params["hidden"]) @ params["output"]
+
+    teacher, start = model(0), model(1)
+
+    def loss(params, key, size=16):
+        x = jax.random.normal(key, (size, 32))
+        labels = logits(teacher, x).argmax(-1)
+        losses = optax.softmax_cross_entropy_with_integer_labels
+        return losses(logits(params, x), labels).mean()
+
+    def step(carry, key):
+        params, state = carry
+        updates, state = tx.update(jax.grad(loss)(params, key), state, params)
+        return (optax.apply_updates(params, updates), state), None
+
+    def worker(key):
+        keys = jax.random.split(key, 2000)
+        (params, _), _ = jax.lax.scan(step, (start, tx.init(start)), keys)
+        return loss(params, jax.random.key(2), 2000)
+
+    keys = jax.random.split(jax.random.key(3), 4)
+    return jax.jit(jax.vmap(worker, axis_name="workers"))(keys)[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("compressor", "outer", "diverges"),
+    [
+        (compression.quantize(4, stochastic=False), None, False),
+        (compression.top_k(ratio=4), None, False),
+        (compression.random_block(4), None, True),
+        (compression.random_block(4), optax.sgd(1.0), False),
+        (compression.bidirectional(compression.sign()), None, True),
+        (compression.bidirectional(compression.sign()), optax.sgd(1.0), False),
+    ],
+)
+@pytest.mark.usefixtures("standard_promotion")
+def test_the_warning_comes_if_training_diverges(compressor, outer, diverges, warnings):
+    exchange = dj.error_feedback(compressor)
+    tx = dj.diloco(optax.adam(0.01), period=10, outer=outer, exchange=exchange)
+    # Guessing has the loss log(10).
+    assert (final_loss(tx) > 2.3) == diverges
+    assert ("training can diverge" in warnings.text) == diverges
