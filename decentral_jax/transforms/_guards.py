@@ -4,6 +4,7 @@ Some algorithms store a gradient, and send it to other workers, before their opt
 sees it. One NaN would stay in their state forever.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -13,11 +14,12 @@ import optax
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._exchange.axis import AxisName
 from decentral_jax._exchange.inner import all_finite
+from decentral_jax._programs.interpreter import Sources
 from decentral_jax.mixing import average
 from decentral_jax.transforms._checked import states_in
 
-GUARDS = optax.ApplyIfFiniteState, optax.ZeroNansState
-# The extra argument that tells `local_optimizer` whether the gradient was finite.
+# The extra argument that tells `local_optimizer` whether the gradient was finite: a
+# list with one flag for each leaf.
 WAS_FINITE = "_gradient_was_finite"
 
 
@@ -32,24 +34,52 @@ def guarded(
     """
 
     def update_fn(updates, state, params=None, **extra_args: Any):
-        has_guard = any(states_in(state, guard) for guard in GUARDS)
-        if has_guard and jax.tree.leaves(updates):
-            is_finite = all_finite(updates)
-            updates = _replaced_unless(is_finite, updates, 0)
-            if alike is not None:
-                is_finite = average(is_finite, alike) == 1
-            extra_args[WAS_FINITE] = is_finite
-        return algorithm.update(updates, state, params, **extra_args)
+        count = len(jax.tree.leaves(updates))
+        if not (count and _findings_of_guards(state)):
+            return algorithm.update(updates, state, params, **extra_args)
+        is_finite = all_finite(updates)
+        updates = _replaced_unless([is_finite] * count, updates, 0)
+        if alike is not None:
+            is_finite = average(is_finite, alike) == 1
+
+        def update(flags):
+            given = extra_args | {WAS_FINITE: flags}
+            return algorithm.update(updates, state, params, **given)
+
+        flags = [is_finite] * count
+        if _findings_of_guards(states_in(state, optax.MaskedState)):
+            # In a leaf that no guard sees, NaN would reach the parameters.
+            seen = _seen_by_guards(update, flags)
+            flags = [is_finite if i in seen else True for i in range(count)]
+        return update(flags)
 
     return optax.GradientTransformationExtraArgs(algorithm.init, update_fn)
 
 
-def as_guard_sees(gradients: PyTree, was_finite: jax.Array | None) -> PyTree:
+def _findings_of_guards(state: optax.OptState) -> list[PyTree]:
+    """Returns what each guard in a state has found in the last gradient."""
+    skipping = states_in(state, optax.ApplyIfFiniteState)
+    zeroing = states_in(state, optax.ZeroNansState)
+    return [x.last_finite for x in skipping] + [x.found_nan for x in zeroing]
+
+
+def _seen_by_guards(
+    update: Callable[[list[Any]], tuple[PyTree, optax.OptState]], flags: list[Any]
+) -> frozenset[int]:
+    """Returns the numbers of the flags on which the findings of any guard depend."""
+    program = jax.make_jaxpr(lambda flags: _findings_of_guards(update(flags)[1]))(flags)
+    sources, _ = Sources()(program, [frozenset([i]) for i in range(len(flags))])
+    return frozenset[int]().union(*sources)
+
+
+def as_guard_sees(gradients: PyTree, was_finite: list[Any] | None) -> PyTree:
     """Returns NaN in place of gradients that `guarded` has replaced."""
     if was_finite is None:
         return gradients
     return _replaced_unless(was_finite, gradients, jnp.nan)
 
 
-def _replaced_unless(condition: jax.Array, tree: PyTree, value: float) -> PyTree:
-    return jax.tree.map(lambda x: jnp.where(condition, x, value), tree)
+def _replaced_unless(flags: list[Any], tree: PyTree, value: float) -> PyTree:
+    leaves, structure = jax.tree.flatten(tree)
+    pairs = zip(flags, leaves, strict=True)
+    return structure.unflatten(jnp.where(flag, x, value) for flag, x in pairs)

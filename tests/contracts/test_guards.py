@@ -60,3 +60,46 @@ def test_zero_nans_is_a_guard_and_without_one_nan_shows(name):
         trained(COMMON[name], optax.chain(optax.zero_nans(), sgd))[0]
     ).all()
     assert np.isnan(trained(COMMON[name], sgd)[0]).any()
+
+
+def partly(guarded, other):
+    return optax.partition({"a": guarded, "b": other}, {"a": "a", "b": "b"})
+
+
+OTHERS = "dsgt", "detag", "beer", "powersgd", "send_less_different_data"
+SGD = optax.sgd(0.1)
+SKIPPING = optax.apply_if_finite(SGD, 5)
+PARTLY_GUARDED = {
+    "partition": partly(SKIPPING, SGD),
+    "mask": optax.chain(optax.masked(optax.zero_nans(), {"a": True, "b": False}), SGD),
+    "both parts": partly(SKIPPING, SKIPPING),
+}
+
+
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        pytest.param("ef21", marks=pytest.mark.quick),
+        *(pytest.param(name, marks=pytest.mark.slow) for name in OTHERS),
+    ],
+)
+@pytest.mark.parametrize("name", PARTLY_GUARDED)
+def test_nan_reaches_no_leaf_that_a_mask_hides_from_the_guard(name, algorithm):
+    algorithm = ALGORITHMS[algorithm]
+    tx = algorithm.build(PARTLY_GUARDED[name], **algorithm.arguments)
+    params = {"a": jnp.ones((4, 4)), "b": jnp.ones((4, 4))}
+
+    def worker(bad):
+        def step(state, _):
+            updates, state = tx.update(params | {"a": bad}, state, params)
+            return state, updates
+
+        return jax.lax.scan(step, tx.init(params), length=4)
+
+    bad = np.full((8, 4, 4), np.nan, "float32")
+    state, updates = jax.jit(jax.vmap(worker, axis_name="workers"))(bad)
+    assert all(np.isfinite(x).all() for x in jax.tree.leaves(updates))
+    # All guards skip together.
+    counts = optax.tree.get_all_with_path(state, "total_notfinite")
+    assert len(counts) == {"partition": 1, "mask": 0, "both parts": 2}[name]
+    assert all(count.min() > 0 for _, count in counts)
