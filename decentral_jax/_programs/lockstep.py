@@ -79,7 +79,7 @@ def _join(origins: Iterable[_Origin], counting: bool = True) -> _Origin:
 
 def check_lockstep(
     program: Any, num_own: int, paths: Sequence[Any], sizes: Mapping[str, int]
-) -> list[bool]:
+) -> tuple[list[bool], frozenset[int]]:
     """Checks that no worker's own data decides which collectives it runs.
 
     Raises a `ValueError` also if the `value` (loss) that an optimizer reads depends on
@@ -93,7 +93,8 @@ def check_lockstep(
     places of the results in their tree, and `sizes` those of the bound axes, by name.
 
     Returns for each result whether it depends on what belongs to one worker, which here
-    includes its counters.
+    includes its counters. Also returns the positions of the worker's own counters that
+    decide about collectives, for which the assumption must hold.
     """
     # Every integer scalar is a counter, identified by its position. Arrays of integers
     # are data, such as tokens.
@@ -119,7 +120,8 @@ def check_lockstep(
                 f"step, or wait forever. {REMEDY}"
             )
     own = frozenset(range(num_own) if axes else ())
-    return [bool(origin.varies or origin.counters & own) for origin in results]
+    is_own = [bool(origin.varies or origin.counters & own) for origin in results]
+    return is_own, own & interpreter.deciding
 
 
 def _is_counter(x: Any) -> bool:

@@ -203,7 +203,7 @@ class Spmd(Generic[P, R]):
 
         def one_worker(own, shared):
             found.append(trace_one_worker(*setting, own, shared))
-            self._starts.note(found[0].closed, own)
+            self._starts.note(found[0], own)
 
         jax.eval_shape(self._layout.map(one_worker), own, shared)
         return found[0]
@@ -310,7 +310,7 @@ def _all_workers(
         def one_worker(own, shared):
             setting = arguments, donate_argnums, in_place, static
             traced = trace_one_worker(*setting, own, shared)
-            starts.note(traced.closed, own)
+            starts.note(traced, own)
             return traced(own, shared)
 
         if run is None:

@@ -3,8 +3,8 @@
 The first call of a step compares two kinds of arguments: the parameters of an algorithm
 that would never bring the models together, and what `replicate` has returned in several
 processes. Each worker reduces each such array to two numbers, and only these are sent.
-It also compares the keys from which the step draws random numbers. The step's own
-program does not change.
+It also compares the keys from which the step draws random numbers, and the counters
+that decide whether it communicates. The step's own program does not change.
 """
 
 import functools
@@ -28,6 +28,7 @@ from decentral_jax.processes._agreement import agrees
 from decentral_jax.workers._arguments import Arguments
 from decentral_jax.workers._copies import first_of, gathered
 from decentral_jax.workers._layout import Layout
+from decentral_jax.workers._tracing import OneWorker
 
 logger = logging.getLogger(__name__)
 
@@ -42,6 +43,12 @@ DIFFERENT_STARTS = (
     "gradients or changes, so that it never removes this difference: start all workers "
     "from one model with workers.replicate, or use an algorithm that averages models, "
     "such as dj.d_psgd, or dj.local_sgd without wire_dtype"
+)
+DIFFERENT_COUNTERS = (
+    "the workers have different values of %s, which decides whether, or with whom, "
+    "they communicate: they can wait for each other forever, or get wrong results. "
+    "Pass equal values, or make the condition equal in the step, as in "
+    "dj.average(flag.astype(jnp.float32)) == 1"
 )
 EQUAL_KEYS = (
     "all workers have the same PRNG key at %s, and the step draws the same numbers "
@@ -99,22 +106,31 @@ class Starts:
         self._arguments = arguments
         self._structure: Any = None
         self._marked: Collection[Start] = ()
+        self._deciding: frozenset[int] = frozenset()
         self._keys: set[int] = set()
         self._draws: list[frozenset[int]] = []
 
-    def note(self, program: Any, own: PyTree) -> None:
+    def note(self, traced: OneWorker, own: PyTree) -> None:
         """Takes the program of one worker, whose first arguments are `own`."""
         self._structure = jax.tree.structure(own)
-        self._marked = marked_starts(program)
+        self._marked = marked_starts(traced.closed)
+        self._deciding = traced.deciding
         self._keys = _positions_of_keys(own)
-        self._draws = common_draws(program) if self._keys else []
+        self._draws = common_draws(traced.closed) if self._keys else []
 
     def compare(self, own: PyTree) -> None:
         """Warns of wrong starting values. All processes must make this call."""
         leaves, structure = jax.tree.flatten(own)
         self._compare_models(leaves, structure)
         if structure == self._structure:
+            self._compare_counters(leaves, structure)
             self._compare_keys(leaves, structure)
+
+    def _compare_counters(self, leaves: list[Any], structure: Any) -> None:
+        """Warns if what `check_lockstep` assumes of the counters does not hold."""
+        counters = {i for i in self._deciding if _is_known_discrete(leaves[i])}
+        if different := counters - self._equal(leaves, counters):
+            logger.warning(DIFFERENT_COUNTERS, self._names(structure, different))
 
     def _compare_keys(self, leaves: list[Any], structure: Any) -> None:
         """Warns of keys from which all workers draw the same numbers."""

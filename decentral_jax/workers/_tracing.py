@@ -29,6 +29,7 @@ class OneWorker:
 
     closed: Any  # closed jaxpr
     structure: Any  # structure of the results
+    deciding: frozenset[int]  # positions of own arguments that decide about collectives
 
     def __call__(self, own: PyTree, shared: PyTree) -> PyTree:
         leaves = jax.tree.leaves((own, shared))
@@ -104,7 +105,8 @@ def trace_one_worker(
     num_own = len(jax.tree.leaves(own))
     numbered = tree.unflatten(range(tree.num_leaves))
     paths = [path for path, _ in jax.tree.leaves_with_path(numbered)]
-    is_own = check_lockstep(closed, num_own, paths, arguments.layout.bound_axes)
+    axes = arguments.layout.bound_axes
+    is_own, deciding = check_lockstep(closed, num_own, paths, axes)
     if isinstance(numbered, InPlace):
         for number, positions in numbered.shared.items():
             if any(is_own[i] for i in jax.tree.leaves(positions)):
@@ -114,4 +116,4 @@ def trace_one_worker(
                     "out of shared_argnames, or change it only by means of all "
                     "workers, from dj.average."
                 )
-    return OneWorker(closed, tree)
+    return OneWorker(closed, tree, deciding)

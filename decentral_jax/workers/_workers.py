@@ -370,8 +370,8 @@ class Workers:
         returns a new function, which is compiled again.
 
         All workers must communicate in the same steps, so a worker's own data must not
-        decide whether it does. The first call checks this rule, but assumes that
-        integer and Boolean scalars among the arguments are equal on all workers. It
+        decide whether it does. The first call checks this rule. Integer and Boolean
+        scalars among the arguments may decide, and only that call compares them. It
         also warns if the workers start from different parameters that their algorithm
         would never bring together. :doc:`/reference/steps` has the details of these
         checks, of `in_place` and `specialize`, and of the results' shardings.
