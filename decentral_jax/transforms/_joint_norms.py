@@ -30,6 +30,7 @@ class _Origin(NamedTuple):
     arrays: frozenset[object] = frozenset()  # arrays whose entries it depends on
     norms: frozenset[object] = frozenset()  # arrays of the latest norms in it
     is_joint: bool = False  # whether it depends on one norm of several arrays
+    is_mixed: bool = False  # or on any scalar of arrays that are split differently
 
     def may_be_packed(self) -> bool:
         """Returns whether it may hold several arrays; so may a part of a message."""
@@ -37,14 +38,24 @@ class _Origin(NamedTuple):
 
 
 class _Origins(Interpreter[_Origin]):
-    """Follows from which arrays and norms values are computed."""
+    """Follows from which arrays and norms values are computed.
+
+    `splits` has the inner axes that split each array.
+    """
 
     unknown = _Origin()
 
+    def __init__(self, splits: Sequence[frozenset[str]]):
+        super().__init__()
+        self._splits = splits
+
     def depends(self, values: Sequence[_Origin]) -> _Origin:
-        arrays, norms, joint = zip(self.unknown, *values, strict=True)
+        arrays, norms, joint, mixed = zip(self.unknown, *values, strict=True)
         return _Origin(
-            frozenset().union(*arrays), frozenset().union(*norms), any(joint)
+            frozenset().union(*arrays),
+            frozenset().union(*norms),
+            any(joint),
+            any(mixed),
         )
 
     def operation(self, eqn: Any) -> Rule:
@@ -55,6 +66,7 @@ class _Origins(Interpreter[_Origin]):
 
         def follow(values, _):
             value = self.depends(values)
+            different = not any(x.norms >= value.norms for x in values)
             if name in REDUCTIONS:
                 # An earlier norm that has scaled the entries is no part of this one.
                 value = value._replace(norms=value.arrays or value.norms)
@@ -62,26 +74,36 @@ class _Origins(Interpreter[_Origin]):
                     # A scalar brings no entries into the arrays that it scales.
                     value = value._replace(arrays=frozenset())
             elif name in SUMS and not results[0].aval.shape:
-                different = not any(x.norms >= value.norms for x in values)
                 value = value._replace(is_joint=value.is_joint or different)
             elif name in PARTS and value.may_be_packed():
                 return [value._replace(arrays=frozenset([x])) for x in results]
+            # A scalar that is only taken out of a message combines nothing.
+            combines = different or name in REDUCTIONS
+            if combines and results and not results[0].aval.shape:
+                splits = {self._splits[x] for x in value.norms if isinstance(x, int)}
+                value = value._replace(is_mixed=value.is_mixed or len(splits) > 1)
             return [value] * len(results)
 
         return follow
 
 
-def has_joint_norm(
+def find_joint_norms(
     update: Callable[[PyTree, PyTree, PyTree], tuple[PyTree, PyTree]],
     updates: PyTree,
     state: PyTree,
     params: PyTree,
-) -> bool:
-    """Returns whether any new update depends on one norm of several arrays."""
+    splits: Sequence[frozenset[str]],
+) -> tuple[bool, bool]:
+    """Returns whether any new update depends on one norm of several arrays.
+
+    The first result recognizes sums of norms. The second one recognizes any scalar, but
+    only of arrays with different `splits`, the inner axes that split each of them.
+    """
     program, shapes = jax.make_jaxpr(update, return_shape=True)(updates, state, params)
     # An array of the parameters and its update count as one.
     numbers = [_Origin(frozenset([i])) for i in range(len(jax.tree.leaves(updates)))]
     others = [_Origin()] * len(jax.tree.leaves(state))
     given = [*numbers, *others, *(numbers if params is not None else [])]
-    results, _ = _Origins()(program, given)
-    return any(x.is_joint for x in results[: len(jax.tree.leaves(shapes[0]))])
+    results, _ = _Origins(splits)(program, given)
+    new = results[: len(jax.tree.leaves(shapes[0]))]
+    return any(x.is_joint for x in new), any(x.is_mixed for x in new)
