@@ -15,7 +15,7 @@ DEFAULTS: dict[str, Any] = {
     # Function from the parameters to the model to evaluate, if that is another one.
     "evaluation_params": None,
     # Names of the fields that count steps for schedules. They continue if the number of
-    # workers changes.
+    # workers changes, and move to the present step in a peer's new outer state.
     "schedules": (),
     # Names of the fields with settings of the optimizer, which must be equal in a
     # checkpoint and in the program that restores it.

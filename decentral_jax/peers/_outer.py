@@ -1,6 +1,7 @@
 """The outer optimizer of a peer, with its state."""
 
 import logging
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -10,6 +11,7 @@ import optax
 
 from decentral_jax._core.keys import is_key, unwrap_keys, wrap_keys
 from decentral_jax._core.numbers import cast_like, wide_copy
+from decentral_jax._core.states import told
 from decentral_jax.peers._models import array_types, name_of
 from decentral_jax.peers._rule import OuterState, Rule, is_finite
 from decentral_jax.peers._transfers import Arrays, Layout
@@ -135,16 +137,38 @@ def _at_step(state: optax.OptState, step: int) -> optax.OptState:
     """Moves the schedules in a new state of an optimizer to a step."""
     # The state of a schedule in `optax.inject_hyperparams` has no public name.
     injected = optax.schedules.WrappedSchedule(optax.constant_schedule(0.0)).init()
+    left = []
 
-    def is_schedule(node: Any) -> bool:
-        return isinstance(node, optax.ScaleByScheduleState | type(injected))
+    def schedules_of(node: Any) -> Sequence[str]:
+        is_optax = isinstance(node, optax.ScaleByScheduleState | type(injected))
+        return ("count",) if is_optax else told(node, "schedules")
 
-    def moved(node: Any) -> Any:
-        if not is_schedule(node):
+    def moved(node: Any, path: tuple[Any, ...]) -> Any:
+        if jax.tree_util.all_leaves([node]):
+            if not jnp.ndim(node) and jnp.issubdtype(jnp.result_type(node), np.integer):
+                left.append(jax.tree_util.keystr(path))
             return node
-        return node._replace(count=jnp.full_like(node.count, step))
 
-    return jax.tree.map(moved, state, is_leaf=is_schedule)
+        def moved_child(key: Any, child: Any) -> Any:
+            if jax.tree_util.keystr(key, simple=True) in schedules_of(node):
+                return jax.tree.map(lambda x: jnp.full_like(x, step), child)
+            return moved(child, path + key)
+
+        return jax.tree.map_with_path(
+            moved_child, node, is_leaf=lambda x: x is not node
+        )
+
+    state = moved(state, ())
+    if left:
+        logger.warning(
+            "outer starts anew at step %d, and this peer cannot tell what the integers "
+            "at %s of its state count, so they start anew, too. That is right for "
+            "Adam's count. If one drives a schedule, name its field in the attribute "
+            'schedules of the state\'s class, as in schedules = ("count",)',
+            step,
+            ", ".join(left),
+        )
+    return state
 
 
 def _warn_if_unrelated(leaves: list[jax.Array], starts: list[jax.Array]) -> None:

@@ -4,6 +4,7 @@ import functools
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -313,6 +314,27 @@ def test_a_saved_outer_state_continues_the_run():
 def test_an_outer_schedule_follows_the_step_without_a_state(sgd):
     models, _ = run_alone(sgd(optax.linear_schedule(1.0, 0.0, 10)), jnp.zeros(2), 7, 10)
     np.testing.assert_allclose(np.diff(models, axis=0)[1:, 0], [0.2, 0.1], atol=1e-6)
+
+
+class Counting(NamedTuple):
+    ticks: jax.Array
+
+
+class Scheduled(Counting):
+    schedules = ("ticks",)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("kind", "first"), [(Counting, 1.0), (Scheduled, 0.2)])
+def test_a_counter_of_ones_own_is_moved_or_named(kind, first, caplog):
+    def update(updates, state, params):
+        rate = 1 - state.ticks.astype(jnp.float32) / 10
+        return -rate * updates, kind(state.ticks + 1)
+
+    outer = optax.GradientTransformation(lambda _: kind(jnp.int32(0)), update)
+    models, _ = run_alone(outer, jnp.zeros(2), 7, 9)
+    np.testing.assert_allclose(models[2] - models[1], first, atol=1e-6)
+    assert ("the integers at .ticks" in caplog.text) == (kind is Counting)
 
 
 @pytest.mark.parametrize("other", ["same", "with a key", "another"])
