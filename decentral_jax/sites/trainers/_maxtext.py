@@ -73,11 +73,14 @@ class _Loop:
         self._store = store
         self._options = options
         self._tx: Any = None
+        self._wrt: Any = None
         self.guest: Guest | None = None
 
     def note_optimizer(self, first_step: Callable, model: Any, state: Any) -> int:
         """Wraps the last function that sees the optimizer, and not only its arrays."""
-        self._tx = getattr(getattr(state, "optimizer", None), "tx", None)
+        optimizer = getattr(state, "optimizer", None)
+        self._tx = getattr(optimizer, "tx", None)
+        self._wrt = getattr(optimizer, "wrt", None)
         return first_step(model, state)
 
     def __call__(
@@ -116,7 +119,7 @@ class _Loop:
             )
         options = {"num_steps": fixed["steps"]} | self._options
         model = on_devices["state"]["model"]
-        guest, self._kinds = guest_for(model, self._tx, self._store, options)
+        guest, self._kinds = guest_for(model, self._tx, self._wrt, self._store, options)
         return guest
 
     def _changed(self, state: Any, function: Callable[[dict], dict]) -> Any:

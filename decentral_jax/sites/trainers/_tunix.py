@@ -56,6 +56,7 @@ class _Hooks:
             self._guest, self._kinds = guest_for(
                 trainer.model,
                 trainer.optimizer.tx,
+                trainer.optimizer.wrt,
                 self._store,
                 self._options | {"num_steps": last},
             )

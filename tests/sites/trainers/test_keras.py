@@ -289,3 +289,17 @@ def test_the_program_of_the_manual_learns(tmp_path, monkeypatch):
     model.set_weights([np.zeros_like(x) for x in model.get_weights()])
     names["site"].load(model)
     assert np.mean(np.argmax(model(names["inputs"]), axis=1) == names["labels"]) > 0.8
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+def test_a_late_site_names_an_optimizer_that_it_cannot_read(is_own, tmp_path, caplog):
+    class Own(optimizers.SGD):
+        def update_step(self, gradient, variable, learning_rate):
+            super().update_step(gradient, variable, learning_rate)
+
+    kind = Own if is_own else optimizers.SGD
+    fit(classifier(kind()), tmp_path, Stop(25))
+    assert "cannot tell" not in caplog.text
+    fit(classifier(kind()), tmp_path)
+    assert caplog.text.count("the counter of Own is now ahead") == is_own
+    assert caplog.text.count("cannot tell") == is_own
