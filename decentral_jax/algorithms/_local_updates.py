@@ -17,7 +17,6 @@ from decentral_jax._core.checks import (
 from decentral_jax._exchange.axis import AxisName
 from decentral_jax.algorithms._slow_momentum import slow_momentum_sgd, with_mean_rate
 from decentral_jax.topology import AnyTopology, complete
-from decentral_jax.transforms._late_changes import with_check_of_delay
 from decentral_jax.transforms._local_optimizer import (
     Optimizer,
     OptimizerLike,
@@ -323,8 +322,6 @@ def diloco(
         wire_dtype=wire_dtype,
         axis_name=axis_name,
     )
-    if exchange is not None:
-        averaging = with_check_of_delay(averaging, outer, exchange, axis_name)
     return optax.chain(local_optimizer(optimizer), averaging)
 
 
