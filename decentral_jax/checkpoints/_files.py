@@ -255,36 +255,36 @@ class Folder:
                 f"folder must be a directory, but {self.path} is a file: pass "
                 "another path."
             )
-        if problem := self._why_read_only():
+        try:
+            self._check_may_save()
+        except ValueError as error:
             if not self.path.exists():
-                raise ValueError(problem)
+                raise
             logger.warning(
                 "%s You can restore the checkpoint that is there, but it has the "
                 "arrays that were last saved to that place, by any run.",
-                problem,
+                error,
             )
         self._keep = keep
         self.run = uuid.uuid4().hex  # as in the notes of this run's checkpoints
         self._damaged: set[str] = set()  # names of folders
 
-    def _why_read_only(self) -> str | None:
-        """Says why no checkpoint may be saved here, although one may be restored."""
+    def _check_may_save(self) -> None:
+        """Raises if no checkpoint may be saved here, although one may be restored."""
         start, delimiter = cut_at_delimiter(str(self.path))
-        if not (delimiter and isinstance(self.path, BucketPath)):
-            return None
-        return (
-            f"folder={str(self.path)!r} has a {delimiter!r}, so Orbax would write the "
-            f"arrays of all checkpoints to {start!r}, over each other: save to a URL "
-            'without "#" and "?".'
-        )
+        if delimiter and isinstance(self.path, BucketPath):
+            raise ValueError(
+                f"folder={str(self.path)!r} has a {delimiter!r}, so Orbax would write "
+                f"the arrays of all checkpoints to {start!r}, over each other: save to "
+                'a URL without "#" and "?".'
+            )
 
     def claim(self, step: int, notes: str) -> tuple[str, str]:
         """Creates a new folder for a checkpoint, after all others of its step.
 
         Returns the name of the folder, and a name that no other save has.
         """
-        if problem := self._why_read_only():
-            raise ValueError(problem)
+        self._check_may_save()
         # Find the next free attempt, and refuse to save before a later step.
         attempt = 0
         for order, folder in attempts(self.path):

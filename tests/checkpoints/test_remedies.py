@@ -101,6 +101,8 @@ def test_a_bucket_that_does_not_exist(monkeypatch):
     monkeypatch.setattr(_bucket, "_file_system", lambda: files)
     with error_with("does not exist: correct its name"):
         _files.Folder("gs://bucket/run", keep=2).latest()
+    with error_with('save to a URL without "#"'):
+        _files.Folder("gs://bucket/run#1", keep=2)
 
 
 def test_a_bucket_that_cannot_be_used(monkeypatch):

@@ -13,6 +13,7 @@ PURE = (
     "collections.",
     "dataclasses.",
     "decentral_jax._core.bounded_json.",
+    "decentral_jax._core.wording.printable.",
     "decentral_jax.sites._files.",
     "decentral_jax.sites._protocol.",
     "enum.",
