@@ -15,6 +15,7 @@ from jax.extend.core import JaxprEqn
 from decentral_jax._core.checks import check_arrays, check_axis_sizes
 from decentral_jax._programs.interpreter import Events, Numbers, Rule
 from decentral_jax._programs.jaxprs import (
+    GATHER_MARKER,
     KINDS,
     axes_of,
     communicates,
@@ -288,6 +289,8 @@ class Messages(Numbers):
         if eqn.primitive.name == "while":
             # The number of iterations is unknown: count the loop once.
             return [*events, UNKNOWN] if events else []
+        if params.get("name") == GATHER_MARKER:
+            return [replace(x, kind="all-gather") for x in events]
         if eqn.primitive.name == "scan":
             times = params["length"]
         if getattr(params.get("mesh"), "manual_axes", ()):

@@ -87,6 +87,17 @@ class WorkerAxis(BoundAxis):
             return y
         return (wide(y) * (power / self.num_devices)).astype(x.dtype)
 
+    def mean_of_few(self, x: jax.Array) -> jax.Array:
+        """Returns the `mean` of a few numbers of at least float32, in one hop on CPU.
+
+        There, each device gets the numbers of all, which takes n / 2 times the bytes.
+        """
+        if not devices.saves_hops(self.mesh):
+            return self.mean(x)
+        if self.virtual:
+            x = lax.psum(x, self.virtual)
+        return divided(self.varying(devices.sum_of_few(self.mesh, x)), self.size)
+
     def all_equal(self, tree: Tree) -> Tree:
         """Returns for each entry of integer arrays whether all workers have it."""
 
@@ -213,15 +224,15 @@ class WorkerAxis(BoundAxis):
         """Returns the arrays of all workers, `[n, ...]`, on each one.
 
         Except on TPU, one message per dtype has them all, because such arrays are small
-        or compressed; see `devices.joined_below`.
+        or compressed; see `devices.joined_below`. On CPU, the dtypes share a message,
+        which takes one hop; see `devices.CPU_NATIVE_FROM`.
         """
         self._check_ordered()
-
-        def gather(x):
-            rows = self.of_device(x)
-            return self.varying(devices.gather(self.mesh, rows)) if self.mesh else rows
-
-        return mapped_packed(gather, tree, self, devices.joined_below())
+        arrays, unpack = packed(tree, self, devices.joined_below())
+        rows = [self.of_device(x) for x in arrays]
+        if self.mesh:
+            rows = self.varying(devices.gather(self.mesh, rows))
+        return unpack(rows)
 
     def of_device(self, x: jax.Array) -> jax.Array:
         """Returns the arrays of the workers on this device, `[num_virtual, ...]`."""
@@ -232,17 +243,17 @@ class WorkerAxis(BoundAxis):
             x = lax.all_gather(x, name)
         return x.reshape(self.num_virtual, *x.shape[len(self.virtual) :])
 
-    def to_devices(self, x: jax.Array) -> jax.Array:
+    def to_devices(self, tree: Tree) -> Tree:
         """Sends part `d` to device `d`, and returns those received, `[n, ...]`."""
-        block = jnp.moveaxis(self.of_device(x), 1, 0)
+        blocks = jax.tree.map(lambda x: jnp.moveaxis(self.of_device(x), 1, 0), tree)
         if self.mesh:
-            block = devices.exchange(self.mesh, block)
-        return self.varying(block.reshape(self.size, *x.shape[1:]))
+            blocks = devices.exchange(self.mesh, blocks)
+        return self.varying(jax.tree.map(lambda x: lax.collapse(x, 0, 2), blocks))
 
     def all_to_all(self, tree: Tree) -> Tree:
         """Sends row `i` of each leaf `[n, ...]` to worker `i`, and returns its own.
 
-        All leaves of one dtype travel together, as in `gather`.
+        The leaves travel together, as in `gather`.
         """
         self._check_ordered()
         _, unpack = packed(jax.tree.map(lambda x: x[0], tree), self, math.inf)
@@ -250,15 +261,11 @@ class WorkerAxis(BoundAxis):
             lambda row: packed(row, self, math.inf)[0], axis_size=self.size
         )(tree)
 
-        def exchange(x):
-            # A device receives the rows of all its workers together.
-            shape = self.num_devices, self.num_virtual, *x.shape[1:]
-            rows = self.to_devices(x.reshape(shape))
-            if self.num_virtual == 1:
-                return rows[:, 0]
-            return rows[:, self.index % self.num_virtual]
-
-        return unpack([exchange(x) for x in arrays])
+        # A device receives the rows of all its workers together.
+        shape = self.num_devices, self.num_virtual
+        arrived = self.to_devices([x.reshape(*shape, *x.shape[1:]) for x in arrays])
+        own = 0 if self.num_virtual == 1 else self.index % self.num_virtual
+        return unpack([rows[:, own] for rows in arrived])
 
     def deliver(self, message: Round, block: PyTree) -> PyTree:
         """Delivers one message of a plan: the rows that the receiving device needs.

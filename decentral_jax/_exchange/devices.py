@@ -3,18 +3,24 @@
 XLA's own collectives would send more, or one after the other: bfloat16 as float32 on
 CPU, an all-gather as an all-reduce on TPU, and swaps between CPU hosts in turns.
 
+A *hop* is a message that must arrive before the next one can leave. Between n CPU
+hosts, an all-to-all takes one hop, an all-gather n - 1, and an all-reduce twice as
+many. Collectives run one after the other there, and each has only one dtype.
+
 The first argument of each function contains the names of the mesh axes.
 """
 
 import contextlib
+import functools
 import math
 from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import lax
 
-from decentral_jax._core.numbers import widened
+from decentral_jax._core.numbers import PyTree, widened
 from decentral_jax._exchange.plans import Edge
 
 # On TPU, XLA replaces an all-gather by an all-reduce, which sends twice the bytes, if
@@ -22,6 +28,14 @@ from decentral_jax._exchange.plans import Edge
 # number of entries on are padded; the padding is less than one percent of them.
 TPU_LANES, TPU_PADDED_FROM = 128, 2**14
 TPU_ALONE_FROM = 2**16
+
+# On CPU, an array with this many bytes per receiver keeps XLA's own collective. Below,
+# copies take less time than the hops that they save, even on loopback.
+CPU_NATIVE_FROM = 2**22
+# Within one process, a hop costs nothing, and the copies of larger arrays would show.
+ONE_PROCESS_NATIVE_FROM = 2**16
+
+Move = Callable[[jax.Array], jax.Array]
 
 # JAX 0.10 cannot lower `axis_index` in a nested `shard_map`, which `dj.sharded` uses,
 # unless it is in a function of its own, such as that of a loop or of `jit`.
@@ -37,21 +51,33 @@ def joined_below() -> float:
     return TPU_ALONE_FROM if on_tpu() else math.inf
 
 
-def summed(collective: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
+def are_split() -> bool:
+    """Returns whether XLA may split arrays over several devices of each worker.
+
+    It would gather the parts of the arrays to join them.
+    """
+    mesh = jax.sharding.get_abstract_mesh()
+    return set(mesh.axis_names) != set(mesh.manual_axes)
+
+
+def saves_hops(mesh: tuple[str, ...]) -> bool:
+    """Returns whether to spend copies on fewer hops; we measured that only on CPUs."""
+    return _kind() == "cpu" and _count(mesh) > 1
+
+
+def summed(collective: Move, x: jax.Array) -> jax.Array:
     """Applies a collective that adds the arrays of devices, such as `lax.psum`.
 
     On CPU, XLA adds bfloat16 in float32. If workers have inner axes, the pass that
     widens the sum aborts the process, so it is widened here, with the same result.
     """
-    mesh = jax.sharding.get_abstract_mesh()
-    has_inner_axes = set(mesh.axis_names) != set(mesh.manual_axes)
-    if x.dtype == jnp.bfloat16 and has_inner_axes and _kind() == "cpu":
+    if x.dtype == jnp.bfloat16 and are_split() and _kind() == "cpu":
         return collective(x.astype(jnp.float32)).astype(x.dtype)
     return collective(x)
 
 
-def gather(mesh: tuple[str, ...], x: jax.Array) -> jax.Array:
-    """Joins the arrays of all devices along their first axis."""
+def gather(mesh: tuple[str, ...], tree: PyTree) -> PyTree:
+    """Joins the arrays of all devices along their first axis, of one size in a tree."""
 
     def join(x):
         excess = -x.size % TPU_LANES
@@ -61,12 +87,124 @@ def gather(mesh: tuple[str, ...], x: jax.Array) -> jax.Array:
         whole = lax.all_gather(flat, mesh)[:, : x.size]
         return whole.reshape(-1, *x.shape[1:])
 
-    return _moved(join, x)
+    # A ring of two devices has only one hop.
+    direct = functools.partial(gather_in_one_hop, mesh) if _count(mesh) > 2 else join
+    return _in_few_hops(mesh, join, direct, tree, parts=1)
 
 
-def exchange(mesh: tuple[str, ...], x: jax.Array) -> jax.Array:
-    """Sends part `d` of the first axis to device `d`."""
-    return _moved(lambda x: lax.all_to_all(x, mesh, 0, 0, tiled=True), x)
+@functools.partial(jax.jit, static_argnums=0)
+def gather_in_one_hop(mesh: tuple[str, ...], x: jax.Array) -> jax.Array:
+    """Gathers by an all-to-all of copies, which sends as many bytes as a ring.
+
+    The analyses of traced programs find this function's name, and treat it as an
+    all-gather: they could not see that the results are equal on all devices.
+    """
+    copies = jnp.broadcast_to(x, (_count(mesh), *x.shape))
+    return lax.collapse(lax.all_to_all(copies, mesh, 0, 0, tiled=True), 0, 2)
+
+
+def sum_of_few(mesh: tuple[str, ...], x: jax.Array) -> jax.Array:
+    """Gathers a few numbers, and adds them in the order of an all-reduce on CPU.
+
+    The sum is thus rounded as that of `lax.psum` is, and alike on all devices.
+    """
+    rows = gather(mesh, x.reshape(1, -1))
+    if _between_cpu_hosts():
+        # In gloo's ring, entries 2k and 2k + 1 travel downward, and end at device k.
+        entries = np.arange(x.size)
+        senders = (entries // 2 - 1 - np.arange(len(rows))[:, None]) % len(rows)
+        rows = rows[senders, entries]
+    return functools.reduce(jnp.add, jnp.unstack(rows)).reshape(x.shape)
+
+
+def exchange(mesh: tuple[str, ...], tree: PyTree) -> PyTree:
+    """Sends row `d` of each array to device `d`."""
+
+    def send(x):
+        return lax.all_to_all(x, mesh, 0, 0, tiled=True)
+
+    return _in_few_hops(mesh, send, send, tree, parts=_count(mesh))
+
+
+def _in_few_hops(
+    mesh: tuple[str, ...], native: Move, direct: Move, tree: PyTree, parts: int
+) -> PyTree:
+    """Applies a collective to a tree; on CPU, its small arrays share one message.
+
+    `native` is XLA's own collective, and `direct` has the same result after one hop.
+    Each receiver gets one of `parts` equal parts of an array.
+    """
+    arrays, structure = jax.tree.flatten(tree)
+    limit = CPU_NATIVE_FROM if _between_cpu_hosts() else ONE_PROCESS_NATIVE_FROM
+    small = {
+        i: x
+        for i, x in enumerate(arrays)
+        if saves_hops(mesh) and _has_plain_bytes(x) and 0 < x.nbytes < limit * parts
+    }
+    bits = [*map(_to_bits, small.values())]
+    if len(bits) > 1 and not are_split():
+        bits = _as_one_array(direct, bits)
+    else:
+        bits = [*map(direct, bits)]
+    arrived = dict(zip(small, bits, strict=True))
+    return structure.unflatten(
+        _from_bits(native, x, arrived[i]) if i in small else _moved(native, x)
+        for i, x in enumerate(arrays)
+    )
+
+
+def _as_one_array(collective: Move, arrays: list[jax.Array]) -> list[jax.Array]:
+    """Applies a collective along the first axis to the joined bytes of integers."""
+    own = [lax.bitcast_convert_type(x, jnp.uint8) for x in arrays]
+    rows = [x.reshape(len(x), -1) for x in own]
+    arrived = collective(jnp.concatenate(rows, 1))
+    columns = lax.split(arrived, [x.shape[1] for x in rows], 1)
+    return [
+        lax.bitcast_convert_type(part.reshape(-1, *like.shape[1:]), x.dtype)
+        for part, like, x in zip(columns, own, arrays, strict=True)
+    ]
+
+
+def _has_plain_bytes(x: jax.Array) -> bool:
+    """Returns whether `_from_bits` restores an array, and its type.
+
+    It does not for PRNG keys, complex numbers, weak types, and entries of a few bits.
+    """
+    if jax.typeof(x).weak_type:
+        return False
+    if jnp.issubdtype(x.dtype, jnp.floating):
+        return jnp.finfo(x.dtype).bits >= 8
+    if jnp.issubdtype(x.dtype, jnp.integer):
+        return jnp.iinfo(x.dtype).bits >= 8
+    return x.dtype == jnp.bool_
+
+
+def _to_bits(x: jax.Array) -> jax.Array:
+    """Returns the unsigned integers that have the bits of an array's entries."""
+    if x.dtype == jnp.bool_:
+        return x.astype(jnp.uint8)
+    info = jnp.finfo if jnp.issubdtype(x.dtype, jnp.floating) else jnp.iinfo
+    return lax.bitcast_convert_type(x, jnp.dtype(f"uint{info(x.dtype).bits}"))
+
+
+def _from_bits(collective: Move, x: jax.Array, bits: jax.Array) -> jax.Array:
+    """Returns `collective(x)`, whose bits have arrived, with its derivative."""
+    dtype = x.dtype
+    if dtype == jnp.bool_:
+        return bits.astype(bool)
+    if jnp.issubdtype(dtype, jnp.integer):
+        return lax.bitcast_convert_type(bits, dtype)
+
+    @jax.custom_jvp
+    def restore(x, bits):
+        return lax.bitcast_convert_type(bits, dtype)
+
+    # To JAX, a bitcast has the derivative 0.
+    @restore.defjvp
+    def restore_jvp(primals, tangents):
+        return restore(*primals), collective(tangents[0])
+
+    return restore(x, bits)
 
 
 def permute(mesh: tuple[str, ...], pairs: tuple[Edge, ...], x: jax.Array) -> jax.Array:
@@ -98,13 +236,18 @@ def _permute_by_sum(
     # XLA on CPU would add 16-bit integers in 32 bits, which takes twice the bytes.
     own = lax.bitcast_convert_type(x, jnp.uint8) if x.dtype.itemsize == 2 else x
     groups = [[i, j] for i, j in pairs if i < j and (i, j) in swapped]
-    alone = set(range(math.prod(map(lax.axis_size, mesh)))).difference(*groups)
+    alone = set(range(_count(mesh))).difference(*groups)
     groups += [[i] for i in sorted(alone)]
     other = lax.psum(own, mesh, axis_index_groups=groups) - own
     # A device that is alone in its group has zeros so far.
     if rest := [pair for pair in pairs if pair not in swapped]:
         other = other + lax.ppermute(own, mesh, rest)
     return lax.bitcast_convert_type(other, x.dtype)
+
+
+def _count(mesh: tuple[str, ...]) -> int:
+    """Returns the number of devices along the axes."""
+    return math.prod(map(lax.axis_size, mesh))
 
 
 def _between_cpu_hosts() -> bool:
@@ -128,12 +271,7 @@ def _kind() -> str:
     return "" if device is None else device.device_kind
 
 
-def _moved(
-    collective: Callable[[jax.Array], jax.Array],
-    x: jax.Array,
-    *,
-    as_integers: bool = False,
-) -> jax.Array:
+def _moved(collective: Move, x: jax.Array, *, as_integers: bool = False) -> jax.Array:
     """Applies a collective that moves entries, in their own number of bits.
 
     On CPU, XLA's collectives widen bfloat16 to float32. Entries narrower than float32
@@ -144,16 +282,4 @@ def _moved(
     narrow = widened(x.dtype) != x.dtype or as_integers
     if not jnp.issubdtype(x.dtype, jnp.floating) or not narrow:
         return collective(x)
-    integer = jnp.dtype(f"uint{jnp.finfo(x.dtype).bits}")
-
-    @jax.custom_jvp
-    def move(x):
-        bits = collective(lax.bitcast_convert_type(x, integer))
-        return lax.bitcast_convert_type(bits, x.dtype)
-
-    # To JAX, a bitcast has the derivative 0.
-    @move.defjvp
-    def move_jvp(primals, tangents):
-        return move(*primals), collective(*tangents)
-
-    return move(x)
+    return _from_bits(collective, x, collective(_to_bits(x)))

@@ -15,6 +15,7 @@ from jax import lax
 
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._exchange.binding import BoundAxis
+from decentral_jax._exchange.devices import are_split
 
 # Leaves of at least this many bytes are sent alone: packing such a leaf costs a copy,
 # and saves only a negligible number of messages. An all-reduce consists of several
@@ -43,19 +44,10 @@ def packed(
     leaves = [jnp.asarray(leaf) for leaf in leaves]
     if axis is not None and axis.num_devices == 1:
         alone_from = SMALL_BYTES if len(leaves) >= MANY else 0
-    if _are_split():
+    if are_split():
         alone_from = 0
     arrays, split = joined(leaves, alone_from)
     return arrays, lambda arrays: structure.unflatten(split(arrays))
-
-
-def _are_split() -> bool:
-    """Returns whether XLA may split arrays over several devices of each worker.
-
-    It would gather the parts of the arrays to join them.
-    """
-    mesh = jax.sharding.get_abstract_mesh()
-    return set(mesh.axis_names) != set(mesh.manual_axes)
 
 
 def joined(
@@ -191,7 +183,7 @@ def stacked(
     members: list[list[int]] = []
     for types, group in groups.items():
         size = max(math.prod(shape) * dtype.itemsize for shape, dtype in types)
-        together = len(group) >= MANY and 0 < size < SMALL_BYTES and not _are_split()
+        together = len(group) >= MANY and 0 < size < SMALL_BYTES and not are_split()
         members += [group] if together else [[i] for i in group]
     members.sort()  # by their first arrays: if none are stacked, the order stays
 

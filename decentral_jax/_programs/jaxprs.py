@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn
-from jax.sharding import AbstractMesh, AxisType, PartitionSpec
+from jax.sharding import AbstractDevice, AbstractMesh, AxisType, PartitionSpec
 
 # JAX's names of the primitives. shard_map(check_vma=True) chooses the variants with
 # "invariant" and "2".
@@ -29,6 +29,9 @@ KINDS = {
     "reduce_scatter": "reduce-scatter",
     "unreduced_reduce_scatter": "reduce-scatter",
 }
+
+# Name of a jitted function of `_exchange.devices`, which acts as one all-gather.
+GATHER_MARKER = "gather_in_one_hop"
 
 # Primitives that do not change a number that is equal on all workers.
 UNCHANGED = ("pmax", "pmin", "pvary", "optimization_barrier")
@@ -77,15 +80,19 @@ def on_abstract_devices(
     axis_sizes: Mapping[str, int],
     inner: Mapping[str, int] | None = None,
     kind: AxisType = AxisType.Auto,
+    device: AbstractDevice | None = None,
 ) -> Callable:
     """Maps `fn` over an abstract mesh with one device per worker.
 
     With sizes of inner axes, each worker has that many devices. `kind` is the type of
-    all axes.
+    all axes. Without a `device`, the program is the one for any kind of device.
     """
     sizes = {**axis_sizes, **(inner or {})}
     mesh = AbstractMesh(
-        tuple(sizes.values()), tuple(sizes), axis_types=(kind,) * len(sizes)
+        tuple(sizes.values()),
+        tuple(sizes),
+        axis_types=(kind,) * len(sizes),
+        abstract_device=device,
     )
     mapped = jax.shard_map(
         fn,

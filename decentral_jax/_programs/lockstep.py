@@ -22,7 +22,13 @@ from jax.extend.core import JaxprEqn
 
 from decentral_jax._core.numbers import equal_on_all_workers, value_equal_on_all_workers
 from decentral_jax._programs.interpreter import Events, Interpreter, Rule, Sources
-from decentral_jax._programs.jaxprs import KINDS, axes_of, is_discrete, named_axes
+from decentral_jax._programs.jaxprs import (
+    GATHER_MARKER,
+    KINDS,
+    axes_of,
+    is_discrete,
+    named_axes,
+)
 
 # Names of the jitted functions that mark a value that must be equal on all workers.
 MARKER = getattr(equal_on_all_workers, "__name__")  # noqa: B009
@@ -183,7 +189,7 @@ class _Origins(Interpreter[_Origin]):
     def call(
         self, eqn: JaxprEqn, programs: list[Any], values: list[_Origin], events: Events
     ) -> Sequence[_Origin]:
-        if eqn.params.get("name") == MEAN_MARKER:
+        if eqn.params.get("name") in (MEAN_MARKER, GATHER_MARKER):
             _, used = Sources()(programs[0], [Sources.unknown] * len(values))
             axes = self._axes.intersection(used)
             events += axes

@@ -52,7 +52,7 @@ def measure_agreement(
 
     Suppose that `exchange` gets the update :math:`d_i` from worker :math:`i`, and
     returns :math:`\bar d`. This wrapper passes :math:`\bar d` on unchanged, and records
-    two numbers for `dj.diagnostics`, at the price of one tiny all-reduce:
+    two numbers for `dj.diagnostics`, at the price of one tiny message:
 
     .. math::
        \text{agreement} = \frac{\|\bar d\|^2}{\frac1n \sum_i \|d_i\|^2}, \qquad
@@ -103,7 +103,7 @@ def measure_agreement(
         norms = sum_over_parts(jnp.stack([_squared_norm(x, dtype) for x in trees]))
         axis = WorkerAxis.bind(axis_name)
         if worker_share is None:
-            change, residual = axis.mean(norms[:2])
+            change, residual = axis.mean_of_few(norms[:2])
             scaled_change = change
         else:
             # The change arrives multiplied by the share, so its squared norm has this
@@ -113,7 +113,7 @@ def measure_agreement(
             # The residual holds the shares of earlier exchanges, which no division can
             # remove. So it is compared with the change as the exchange gets it.
             terms = jnp.concatenate([change, weighted(norms[:2], share)])
-            change, scaled_change, residual = axis.mean(terms)
+            change, scaled_change, residual = axis.mean_of_few(terms)
         agreement = _ratio(norms[2], change)
         residual = jnp.sqrt(_ratio(residual, scaled_change))
         return mean, AgreementState(agreement, residual, new)

@@ -4,8 +4,7 @@ import jax
 import jax.numpy as jnp
 
 from decentral_jax._core.numbers import PyTree, weighted, widest
-from decentral_jax._exchange.axis import AxisName
-from decentral_jax.mixing import average
+from decentral_jax._exchange.axis import AxisName, WorkerAxis
 
 
 def times_share(
@@ -17,6 +16,6 @@ def times_share(
     arrays are rounded as without weights.
     """
     weight = weight.astype(widest(tree))
-    mean = average(weight, axis_name)
+    mean = WorkerAxis.bind(axis_name).mean_of_few(weight)
     share = jnp.where(mean > 0, weight / mean, if_all_zero)
     return jax.tree.map(lambda x: weighted(x, share), tree), share
