@@ -158,6 +158,20 @@ def communication_costs(
       >>> costs.period, costs.bytes_per_step
       (4, 175.0)
     """
+    return costs_on(None, tx, params, steps, axis_sizes, inner, **extra_args)
+
+
+def costs_on(
+    device: jax.sharding.AbstractDevice | None,
+    tx: optax.GradientTransformation,
+    params: Any,
+    steps: int | None,
+    axis_sizes: Mapping[str, int],
+    inner: Mapping[str, int] | None,
+    /,
+    **extra_args: Any,
+) -> CommunicationCosts:
+    """Performs `communication_costs`, with the messages of one kind of device."""
     if not hasattr(tx, "init") or not hasattr(tx, "update"):
         raise TypeError(
             f"tx must be an optax transformation, got {tx!r}: for a function, call "
@@ -167,7 +181,7 @@ def communication_costs(
     check_arrays("params", params)
     steps = None if steps is None else check_int("steps", steps, 1)
     try:
-        program = _Steps(tx, params, axis_sizes, inner, extra_args)
+        program = _Steps(tx, params, axis_sizes, inner, extra_args, device)
     except TypeError:
         # Masks may leave such parameters out, so check only after an error.
         check_dtypes("params", params, jnp.inexact)
@@ -244,7 +258,7 @@ class _Counters(Messages):
 class _Steps:
     """The costs of a transformation's steps, and the numbers in its state."""
 
-    def __init__(self, tx, params, axis_sizes, inner, extra_args):
+    def __init__(self, tx, params, axis_sizes, inner, extra_args, device):
         tx = optax.with_extra_args_support(tx)
         functions = {name: fn for name, fn in extra_args.items() if callable(fn)}
         extra_args = {k: x for k, x in extra_args.items() if k not in functions}
@@ -255,7 +269,7 @@ class _Steps:
             return new[1], new[0]
 
         init = on_abstract_devices(tx.init, axis_sizes, inner)
-        update = on_abstract_devices(update, axis_sizes, inner)
+        update = on_abstract_devices(update, axis_sizes, inner, device=device)
         params = jax.tree.map(canonical, params)
         first, state = trace(init, params), jax.eval_shape(init, params)
         self._program = program = trace(update, state, params, extra_args)

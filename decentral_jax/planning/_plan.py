@@ -27,7 +27,7 @@ from decentral_jax.planning._families import (
 from decentral_jax.planning._network import Network
 from decentral_jax.planning._ratios import EXPLANATION, measured_families
 from decentral_jax.planning._to_loss import Race, TimeToLoss
-from decentral_jax.traffic import CommunicationCosts, communication_costs
+from decentral_jax.traffic import CommunicationCosts, costs_on
 
 logger = logging.getLogger(__name__)
 
@@ -437,24 +437,47 @@ def _step(
         [
             sum(map(network.collective_seconds, cost.collectives))
             + compression * (cost.count > 0)
-            for cost in costs
+            for cost in _as_measured(costs, tx, params, steps, network)
         ]
     )
     seconds = float(compute + np.maximum(times - overlap, 0).mean())
     return PlannedStep(name, costs.bytes_per_step, float(times.mean()), seconds)
 
 
+def _as_measured(
+    costs: CommunicationCosts,
+    tx: optax.GradientTransformation,
+    params: Any,
+    steps: int | None,
+    network: Network,
+) -> CommunicationCosts:
+    """Returns the messages to which the network's timings apply.
+
+    On CPU, the library joins what it gathers, and so waits for fewer messages. The
+    swaps of gossip would count as all-reduces there, whose timing is that of a ring.
+    """
+    kinds = {x.kind for cost in costs for x in cost.collectives}
+    is_joined = kinds & network.measured.keys() & {"all-gather", "all-to-all"}
+    if not is_joined or "ppermute" in kinds or jax.default_backend() != "cpu":
+        return costs
+    mesh = jax.sharding.Mesh(np.array(jax.local_devices()[:1]), "workers")
+    cpu = mesh.abstract_mesh.abstract_device
+    return _costs(tx, params, steps, network.num_workers, cpu)
+
+
 def _costs(
-    tx: optax.GradientTransformation, params: Any, steps: int | None, n: int
+    tx: optax.GradientTransformation,
+    params: Any,
+    steps: int | None,
+    n: int,
+    device: jax.sharding.AbstractDevice | None = None,
 ) -> CommunicationCosts:
     """Counts the traffic, with stand-ins for what `tx` requires besides gradients.
 
     A transformation may refuse arguments that it does not require, or exchange them, so
     it gets them only after it has failed without them.
     """
-    count = functools.partial(
-        communication_costs, tx, params, steps, axis_sizes={"workers": n}
-    )
+    count = functools.partial(costs_on, device, tx, params, steps, {"workers": n}, None)
     with contextlib.suppress(TypeError, ValueError):
         return count()
     # A function that computes gradients, as for `sam`.

@@ -92,3 +92,14 @@ def test_the_plan_doubts_a_latency_that_decides_unless_it_is_measured():
     assert "can take twice as long" in str(plan_for(1000, latency=0.03))
     assert not plan_for(1000, latency=1e-4).doubt
     assert not plan_for(1000, latency=0.03, measured={"all-reduce": (0.8, 1e8)}).doubt
+
+
+def test_a_network_measured_on_cpus_has_the_hops_of_cpus():
+    """An exchange of `dj.send_less` waits for four messages, and for no ring."""
+    hop, ring = (1.0, 1e30), (14.0, 1e30)
+    measured = {"all-gather": hop, "all-to-all": hop, "all-reduce": ring}
+    network = dj.planning.Network(1e9, 0.0, 8, measured)
+    params = [jax.ShapeDtypeStruct((size,), "float32") for size in (4096, 64, 64)]
+    algorithms = {"mine": dj.send_less(0.1, ratio=15, num_steps=100)}
+    (step,) = dj.planning.plan(params, network, compute=0.1, algorithms=algorithms)
+    assert step.exchange == pytest.approx(4.0)
