@@ -19,6 +19,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.sharding import PartitionSpec
 
 from decentral_jax._core.numbers import PyTree, widened
 from decentral_jax._exchange.plans import Edge
@@ -61,8 +62,12 @@ def are_split() -> bool:
 
 
 def saves_hops(mesh: tuple[str, ...]) -> bool:
-    """Returns whether to spend copies on fewer hops; we measured that only on CPUs."""
-    return _kind() == "cpu" and _count(mesh) > 1
+    """Returns whether to spend copies on fewer hops; we measured that only on CPUs.
+
+    The types of Explicit axes forbid joining arrays; see `explicit`.
+    """
+    is_typed = bool(jax.sharding.get_abstract_mesh().explicit_axes)
+    return _kind() == "cpu" and _count(mesh) > 1 and not is_typed
 
 
 def summed(collective: Move, x: jax.Array) -> jax.Array:
@@ -141,15 +146,20 @@ def _in_few_hops(
         for i, x in enumerate(arrays)
         if saves_hops(mesh) and _has_plain_bytes(x) and 0 < x.nbytes < limit * parts
     }
-    bits = [*map(_to_bits, small.values())]
-    if len(bits) > 1 and not are_split():
-        bits = _as_one_array(direct, bits)
-    else:
-        bits = [*map(direct, bits)]
-    arrived = dict(zip(small, bits, strict=True))
+    # Without the barriers, XLA fuses the casts into the loops that compute and use the
+    # arrays. An exchange of `dj.send_less` then takes a quarter longer to compute.
+    bits = [_to_bits(lax.optimization_barrier(x)) for x in small.values()]
+    if bits and are_split():
+        # XLA gathers a worker's parts for these collectives anyway. Let it do so first,
+        # and not for each copy.
+        bits = lax.with_sharding_constraint(bits, PartitionSpec())
+    bits = _as_one_array(direct, bits) if len(bits) > 1 else [*map(direct, bits)]
+    arrived = {
+        i: lax.optimization_barrier(_from_bits(native, x, y))
+        for (i, x), y in zip(small.items(), bits, strict=True)
+    }
     return structure.unflatten(
-        _from_bits(native, x, arrived[i]) if i in small else _moved(native, x)
-        for i, x in enumerate(arrays)
+        arrived[i] if i in small else _moved(native, x) for i, x in enumerate(arrays)
     )
 
 

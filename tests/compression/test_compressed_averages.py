@@ -219,7 +219,8 @@ COLLECTIVE = re.compile(
     ("compressor", "elements"),
     [
         (C.random_block(64), {("all-reduce", "f32"): 2 + 1 + 1}),
-        (C.sign(), {("all-gather", "u8"): 14 + 8 + 1, ("all-gather", "f32"): 3}),
+        # On CPU, each worker gets a copy of the signs and of three scales, as bytes.
+        (C.sign(), {("all-to-all", "u8"): N * (14 + 8 + 1 + 3 * 4)}),
     ],
     ids=str,
 )
@@ -232,7 +233,6 @@ def test_compiled_program_sends_only_the_payloads(compressor, elements):
     for result, kind in COLLECTIVE.findall(text):
         for dtype, dims in re.findall(r"(\w+)\[([\d,]*)\]", result):
             size = math.prod(int(dim) for dim in dims.split(",") if dim)
-            size //= N if kind == "all-gather" else 1
             found[kind, dtype] = found.get((kind, dtype), 0) + size
     assert found == elements
 

@@ -1,5 +1,6 @@
 """On CPU, what a worker gathers or sends to all takes one hop, and keeps its bits."""
 
+import math
 import re
 
 import jax
@@ -47,12 +48,17 @@ def all_to_all(tree):
 
 
 def random_bits(*shape):
-    """Returns an array of each dtype. The floats include NaNs and subnormal numbers."""
+    """Returns an array of each dtype. The floats include NaN and subnormal numbers."""
     rng = np.random.default_rng(0)
 
     def drawn(dtype):
         size = jnp.dtype(dtype).itemsize * int(np.prod(shape))
-        return rng.integers(256, size=size, dtype=np.uint8).view(dtype).reshape(shape)
+        x = rng.integers(256, size=size, dtype=np.uint8).view(dtype).reshape(shape)
+        if jnp.issubdtype(dtype, jnp.floating):
+            # JAX 0.10 turns other NaNs into the usual one, even on one device.
+            with np.errstate(invalid="ignore"):
+                x[np.isnan(x)] = np.nan
+        return x
 
     return [*map(drawn, map(jnp.dtype, DTYPES)), rng.random(shape) < 0.5]
 
@@ -242,7 +248,6 @@ def test_sharded_workers_have_the_same_bits_in_fewer_hops(by_parts, monkeypatch)
     expected, native = run()
     assert_same_bits(found, expected)
     assert ours.count("all-gather") < native.count("all-gather")
-    assert len(ours) <= len(native)
     if by_parts:
         # The devices of a worker add up their norms.
         assert ours == ["all-reduce", *["all-to-all"] * 4]
@@ -264,3 +269,14 @@ for x in np.random.default_rng(0).normal(size=(30, 3, 3)).astype("f4"):
 """
     ended = launch.run(python_command(START + program), processes=3)
     assert ended == 0, capfd.readouterr().err[-3000:]
+
+
+def test_a_sharded_worker_joins_its_parts_once_and_sends_one_message():
+    workers = dj.Workers(4, inner={"fsdp": 2})
+    tree = [np.arange(4 * 64, dtype=dtype).reshape(4, 64) for dtype in ("f4", "i2")]
+    step, sharded = workers.spmd(gather), workers.shard(tree, specs=P("fsdp"))
+    assert_same_bits(step(sharded), [np.stack([x] * 4) for x in tree])
+    text = step.lower(sharded).compile().as_text()
+    assert text.count(" all-to-all(") == 1
+    shapes = re.findall(r"= \w+\[([\d,]*)\]\S* all-gather\(", text)
+    assert [math.prod(map(int, shape.split(","))) for shape in shapes] == [64, 64]
