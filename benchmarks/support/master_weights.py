@@ -1,5 +1,7 @@
 """Master weights, as programs in mixed precision keep them in their optimizer."""
 
+from typing import Any
+
 import optax
 
 
@@ -12,8 +14,9 @@ def with_master_weights(
         master = optax.tree.cast(params, "float32")
         return {"master": master, "inner": optimizer.init(master)}
 
-    def update(grads, state, params=None):
-        grads, params = optax.tree.cast((grads, params), "float32")
+    def update(updates: Any, state: Any, params: Any = None) -> tuple[Any, Any]:
+        grads = optax.tree.cast(updates, "float32")
+        params = optax.tree.cast(params, "float32")
         updates, inner = optimizer.update(grads, state["inner"], state["master"])
         master = optax.apply_updates(state["master"], updates)
         return optax.tree.sub(master, params), {"master": master, "inner": inner}
