@@ -3,6 +3,7 @@
 import functools
 import math
 import statistics
+from typing import Literal, get_args
 
 import jax
 import jax.numpy as jnp
@@ -13,6 +14,7 @@ from decentral_jax import compression, transforms
 from decentral_jax._core.checks import (
     check_axis_name,
     check_bool,
+    check_choice,
     check_int,
     check_interval,
     check_static,
@@ -20,6 +22,8 @@ from decentral_jax._core.checks import (
     require_params,
 )
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax.algorithms._send_less_flat import with_flat_rule
+from decentral_jax.algorithms._send_less_period import period_for
 from decentral_jax.algorithms._send_less_streaming import streamed
 from decentral_jax.algorithms._send_less_warnings import warn_of_limits
 from decentral_jax.transforms._adaptive_momentum import clip_agreement
@@ -38,6 +42,8 @@ from decentral_jax.transforms._turns import entry_bits
 
 __all__ = ["send_less"]
 
+Outer = Literal["adaptive", "flat"]
+
 CODEC = compression.block_quantize(2, keep_zeros=True)
 # The outer momentum remembers this many steps, but at least this many exchanges.
 HORIZON_STEPS = 120
@@ -53,6 +59,7 @@ def send_less(
     num_steps: int | None,
     different_data: bool = False,
     streaming: bool = False,
+    outer: Outer = "adaptive",
     axis_name: AxisName = "workers",
 ) -> Optimizer:
     r"""Sends about `ratio` times fewer bytes than ordinary data-parallel training.
@@ -92,6 +99,10 @@ def send_less(
         about doubles the period. With a `ratio` above 30, it can also raise the loss.
       streaming: Whether to send one fragment of the model in each step, with
         `dj.stream_changes`. This is very slow on a link with a long round trip.
+      outer: The outer step. "adaptive" is the one above. "flat" is `dj.flat_exchange`,
+        to which the warning above does not apply. For it, pass the optimizer that you
+        have tuned on *one* worker, with its weight decay divided by the root of their
+        number. It has been measured far less.
       axis_name: Name of the JAX axis that runs over the workers, as in `jax.vmap`.
 
     Returns:
@@ -118,7 +129,16 @@ def send_less(
     check_bool("different_data", different_data)
     check_axis_name(axis_name)
     local = local_optimizer(optimizer, tracked=different_data)
-    if check_bool("streaming", streaming):
+    check_bool("streaming", streaming)
+    check_choice("outer", outer, get_args(Outer))
+    if outer == "flat":
+        if different_data or streaming:
+            raise ValueError(
+                'outer="flat" works with neither different_data nor streaming: leave '
+                "out one of these arguments."
+            )
+        return with_flat_rule(local, ratio, num_steps, axis_name)
+    if streaming:
         corrected = functools.partial(_correction, axis_name=axis_name)
         return streamed(
             local,
@@ -205,11 +225,4 @@ def period_of_send_less(
     # Changes are widened before they are compressed, so magnitudes have 32 bits.
     sent_bits = CODEC.bits * (1 + 32 / CODEC.block)
     saving = mean_bits / sent_bits / (2 if different_data else 1)
-    period = math.ceil(ratio / saving)
-    if num_steps is not None and period > num_steps:
-        raise ValueError(
-            f"ratio={ratio:g} needs {period} steps between two exchanges, more than "
-            f"num_steps={num_steps}: pass a ratio of at most "
-            f"{int(num_steps * saving)}, or train longer."
-        )
-    return period
+    return period_for(ratio, saving, num_steps)

@@ -23,6 +23,7 @@ from decentral_jax.transforms import (
     _error_feedback,
     _error_reset,
     _exact_phases,
+    _flat_exchange,
     _following,
     _gossip,
     _grab,
@@ -57,6 +58,7 @@ from decentral_jax.transforms._drift_correction import *
 from decentral_jax.transforms._error_feedback import *
 from decentral_jax.transforms._error_reset import *
 from decentral_jax.transforms._exact_phases import *
+from decentral_jax.transforms._flat_exchange import *
 from decentral_jax.transforms._following import *
 from decentral_jax.transforms._gossip import *
 from decentral_jax.transforms._grab import *
@@ -92,6 +94,7 @@ __all__ += _drift_correction.__all__
 __all__ += _error_feedback.__all__
 __all__ += _error_reset.__all__
 __all__ += _exact_phases.__all__
+__all__ += _flat_exchange.__all__
 __all__ += _following.__all__
 __all__ += _gossip.__all__
 __all__ += _grab.__all__

@@ -76,6 +76,8 @@ METHODS = {
     "send_less": functools.partial(with_send_less, ratio=30),
     "ratio 200": functools.partial(with_send_less, ratio=200),
     "different_data": functools.partial(with_send_less, ratio=30, different_data=True),
+    "flat": functools.partial(with_send_less, ratio=30, outer="flat"),
+    "flat 200": functools.partial(with_send_less, ratio=200, outer="flat"),
     "sites": on_sites,
     "streaming sites": functools.partial(on_sites, period=None),
     "streaming": functools.partial(with_streaming, ratio=30),
@@ -97,7 +99,9 @@ def expected_failure(method, recipe, array):
         return "the outer step enlarges steps of SGD that a site cannot shorten", True
     if (method, recipe, array) == ("streaming", RECIPES[1], "coefficients"):
         return "it ends at 0.27, a little beyond the tolerance", False
-    if "streaming" in method:
+    if (method, recipe, array) == ("flat", "sgd", "adapter_in"):
+        return "with a short period, the rows of two entries end at 0.48", True
+    if "streaming" in method or "flat" in method:
         return None
     is_idle = array in ("unused rows", "idle expert")
     if is_idle and method == "sites" and recipe != "sgd":

@@ -1,0 +1,199 @@
+"""The mathematics of the flat rule, without messages between workers.
+
+It treats each *tile* alone, a matrix of rows that run along a leaf's last axis. A
+worker describes its `change`, one party merges those of all workers with `merge`, and
+everybody applies the result with `outer_step`.
+
+The change of a row has two parts. Its *growth* is how much longer the row has become,
+and its *turn* is the part that is orthogonal to the row. Turns are flattened and
+enlarged. Growths are only averaged, so a row stays as long as the workers' rows are,
+whatever their weight decay is.
+"""
+
+import math
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from decentral_jax.transforms import _block_rule
+from decentral_jax.transforms._block_rule import squared_norms
+
+# Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024. The
+# polynomial takes singular values to between 0.7 and 1.2, small ones as fast as it can.
+NEWTON_SCHULZ = 3.4445, -4.775, 2.0315
+# A turn of so many rounding errors of its row may be nothing else.
+ROUNDING_ERRORS = 16
+
+
+class Rule(NamedTuple):
+    """The numbers of the flat rule."""
+
+    # A tile turns this many times as far as the workers' own tiles do.
+    reach: float = 2.1
+    # The share of the gain that applies at once. The momentum brings the rest.
+    share_at_once: float = 1 / 3
+    # The momentum remembers this many steps, but at least this many exchanges.
+    horizon_steps: float = 100.0
+    horizon_exchanges: float = 5.0
+    # Its effect fades to zero over this many horizons before the run's last step.
+    fading_horizons: float = 2.0
+    iterations: int = 5  # of Newton and Schulz
+
+
+class Change(NamedTuple):
+    """A worker's change of a tile, compressed."""
+
+    turns: _block_rule.Message  # with the sign of a gradient
+    growths: jax.Array  # shape=(rows, 1), dtype=bfloat16
+
+
+class Mean(NamedTuple):
+    """The merged changes of a tile, compressed."""
+
+    change: Change
+    agreement: jax.Array  # shape=(), dtype=bfloat16
+
+
+def message_bytes(rows: int, columns: int, *, is_mean: bool = False) -> int:
+    """Returns the bytes of a `Change`, or of a `Mean`."""
+    return _block_rule.message_bytes(rows, columns) + 2 * rows + 2 * is_mean
+
+
+def change(common: jax.Array, difference: jax.Array) -> Change:
+    """Describes a worker's tile, which is `common - difference`."""
+    # Entries that the worker has not changed stay out, and so keep their values.
+    has_changed = difference != 0
+    old = jnp.where(has_changed, common, 0)
+    new = old - difference
+    squared_length = squared_norms(old)
+    along = _dot(difference, old) / jnp.where(squared_length > 0, squared_length, 1)
+    turns = difference - along * old
+
+    # A row that has only decayed, such as an unused one of a table, has not turned.
+    rounding = (ROUNDING_ERRORS * jnp.finfo(common.dtype).eps) ** 2
+    is_straight = squared_norms(turns) < squared_length * jnp.minimum(
+        rounding, along**2
+    )
+    # Without a turn, the whole row grows. Otherwise, the turn names the entries.
+    is_whole = jnp.all(has_changed | (common == 0), -1, keepdims=True)
+    turns = jnp.where(is_straight, jnp.where(is_whole, 0, difference), turns)
+
+    # A row that has passed through zero has a negative length.
+    length = jnp.where(along > 1, -_lengths(new), _lengths(new))
+    return _compressed(turns, length - _lengths(old))
+
+
+def merge(
+    changes: Change, shares: jax.Array, like: jax.ShapeDtypeStruct, rule: Rule
+) -> Mean:
+    """Averages the changes of a tile, and flattens the mean turn.
+
+    Args:
+      changes: Of all workers, along a leading axis.
+      shares: Their weights, which sum to 1.
+      like: Has the shape and the dtype of the tile.
+      rule: The numbers of the rule.
+    """
+
+    def mean_of(arrays: jax.Array) -> jax.Array:
+        factors = shares.astype(like.dtype)[:, None, None]
+        return jnp.sum(
+            jnp.where(factors > 0, factors * arrays.astype(like.dtype), 0), 0
+        )
+
+    turns = jax.vmap(_block_rule.decode, (0, None))(changes.turns, like)
+    mean = mean_of(turns)
+    spread = jnp.sum(mean_of(squared_norms(turns)))
+    agreement = _block_rule.agreement_of(mean.reshape(-1), spread, shares)[0]
+    agreement = agreement.astype(like.dtype)
+
+    # What the gain adds is flat. So one worker alone, or equal ones, lose nothing.
+    has_turned = mean_of(jnp.abs(turns)) != 0
+    flat = jnp.where(has_turned, flattened(mean, rule.iterations), 0)
+    turn = flat + (mean - flat) / gain(agreement, rule)
+    merged = _compressed(turn, mean_of(changes.growths))
+    return Mean(merged, agreement.astype(jnp.bfloat16))
+
+
+def flattened(matrix: jax.Array, iterations: int) -> jax.Array:
+    """Returns a matrix with about equal singular values, and the same norm.
+
+    Rows and columns of zeros stay zero.
+    """
+    rows, columns = matrix.shape
+    if min(rows, columns) == 1:
+        return matrix
+    if rows > columns:  # The products are cheapest along the shorter side.
+        return flattened(matrix.T, iterations).T
+    linear, cubic, quintic = NEWTON_SCHULZ
+
+    def iterate(_, x):
+        square = x @ x.T
+        return linear * x + (cubic * square + quintic * square @ square) @ x
+
+    norm = jnp.linalg.norm(matrix)
+    flat = jax.lax.fori_loop(0, iterations, iterate, _divided(matrix, norm))
+    return norm * _divided(flat, jnp.linalg.norm(flat))
+
+
+def gain(agreement: jax.Array, rule: Rule) -> jax.Array:
+    """Returns the factor of a mean turn, which is at most the number of workers.
+
+    That mean is shorter than a worker's turn by the root of the agreement.
+    """
+    return jnp.minimum(rule.reach / jnp.sqrt(agreement), 1 / agreement)
+
+
+def outer_step(
+    common: jax.Array,
+    momentum: jax.Array,
+    mean: Mean,
+    rule: Rule,
+    *,
+    steps: float,
+    remaining: float | jax.Array = math.inf,
+) -> tuple[jax.Array, jax.Array]:
+    """Returns what to subtract from a tile of the common model, and its next momentum.
+
+    Args:
+      common: The tile.
+      momentum: Its momentum, which is per step.
+      mean: The result of `merge`.
+      rule: The numbers of the rule.
+      steps: Steps of the run since the last exchange of this tile, at least 1.
+      remaining: Steps of the run that are still to come.
+    """
+    turn = _block_rule.decode(mean.change.turns, common)
+    total = gain(mean.agreement.astype(common.dtype), rule)
+    # The whole gain, applied at once, would overshoot along the sharpest directions.
+    at_once = jnp.maximum(rule.share_at_once * total, 1)
+    rate = min(steps / rule.horizon_steps, 1 / rule.horizon_exchanges)
+    fade = jnp.clip(rate * remaining / steps / rule.fading_horizons, 0, 1)
+    momentum = (1 - rate) * momentum + rate / steps * (total - at_once) * turn
+    step = at_once * turn + fade.astype(common.dtype) * steps * momentum
+
+    # The entries that turn, or else all of the row, then get the workers' mean length.
+    moves = (step != 0) | jnp.all(step == 0, -1, keepdims=True)
+    old = jnp.where(moves, common, 0)
+    length = _lengths(old) + mean.change.growths.astype(common.dtype)
+    turned = jnp.where(length < 0, -old, old) - step
+    new = turned * _divided(jnp.abs(length), _lengths(turned))
+    return old - new, momentum
+
+
+def _compressed(turns: jax.Array, growths: jax.Array) -> Change:
+    return Change(_block_rule.encode(turns), growths.astype(jnp.bfloat16))
+
+
+def _dot(a: jax.Array, b: jax.Array) -> jax.Array:
+    return jnp.sum(a * b, -1, keepdims=True)
+
+
+def _lengths(rows: jax.Array) -> jax.Array:
+    return jnp.sqrt(squared_norms(rows))
+
+
+def _divided(x: jax.Array, divisor: jax.Array) -> jax.Array:
+    """Divides, where a divisor of 0 comes with zeros."""
+    return x / jnp.where(divisor == 0, 1, divisor)
