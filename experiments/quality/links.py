@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import optax
 
 import decentral_jax as dj
+from decentral_jax.transforms._block_rule import kept_share
 from experiments.training.loop import AXIS
 
 # The share of the steps during an exchange that a site adds to its result.
@@ -30,18 +31,36 @@ def streaming_steps(link: int, workers: int) -> float:
     return link / 8 * (upload + download)
 
 
+def streaming_delay(link: int, workers: int) -> int:
+    """Returns the steps in which streaming sites exchange one fragment."""
+    return max(1, round(streaming_steps(link, workers) / FRAGMENTS))
+
+
 def streaming_of_sites(
     link: int, workers: int, num_steps: int
 ) -> optax.GradientTransformation:
     """Exchanges as `dj.sites.Site` does without a period. It comes last in a chain."""
-    delay = max(1, round(streaming_steps(link, workers) / FRAGMENTS))
+    delay = streaming_delay(link, workers)
     return dj.stream_changes(
         period=FRAGMENTS * delay, fragments=FRAGMENTS, delay=delay, num_steps=num_steps
     )
 
 
+def flat_rule_of_sites(
+    link: int, workers: int, num_steps: int
+) -> optax.GradientTransformation:
+    """Exchanges by the flat rule, with the period and the delay of streaming sites.
+
+    All fragments have their turns in the same step. It comes last in a chain.
+    """
+    delay = streaming_delay(link, workers)
+    period = FRAGMENTS * delay
+    exchange = dj.flat_exchange(period=period, num_steps=num_steps)
+    return _delayed(exchange, period, delay, num_steps, kept_share(workers))
+
+
 class LinkState(NamedTuple):
-    """State of `exchange_of_sites`."""
+    """State of an exchange whose result comes some steps later."""
 
     count: jax.Array  # shape=(), dtype=int32: steps so far
     common: optax.Params  # the result of the last exchange, even if it is under way
@@ -62,6 +81,17 @@ def exchange_of_sites(
         momentum=max(0.9, 1 - period / 120),
         num_exchanges=num_steps // period,
     )
+    return _delayed(exchange, period, delay, num_steps, KEPT)
+
+
+def _delayed(
+    exchange: optax.GradientTransformation,
+    period: int,
+    delay: int,
+    num_steps: int,
+    kept: float,
+) -> optax.GradientTransformation:
+    """Adopts the result of an exchange later, plus a share of the steps since then."""
 
     def init_fn(params):
         count = jnp.zeros([], jnp.int32)
@@ -83,7 +113,7 @@ def exchange_of_sites(
 
         moved = optax.apply_updates(params, updates)
         since_sent = optax.tree.sub(moved, state.sent)
-        received = optax.tree.add_scale(state.common, KEPT, since_sent)
+        received = optax.tree.add_scale(state.common, kept, since_sent)
         moved = optax.tree.where(is_due | (is_last & is_under_way), received, moved)
 
         sends = is_last | (count % period == 0)

@@ -16,7 +16,11 @@ import optax
 import decentral_jax as dj
 from experiments import report, settings
 from experiments.quality.data import VOCABULARY, Folders, pooled, texts
-from experiments.quality.links import exchange_of_sites, streaming_of_sites
+from experiments.quality.links import (
+    exchange_of_sites,
+    flat_rule_of_sites,
+    streaming_of_sites,
+)
 from experiments.quality.measuring import best_rate
 from experiments.quality.tasks import ALONE, TASKS, Method, Task, Variant
 from experiments.quality.training import trainer
@@ -67,6 +71,7 @@ class Contender(NamedTuple):
     workers: int = COUNTS[-1]
     is_headline: bool = False  # whether it has several seeds, and runs on all tasks
     tasks: tuple[str, ...] = ("language",)  # on which it runs otherwise
+    has_rate_of_one: bool = False  # whether it keeps the rate that one worker has tuned
 
 
 class Comparison(NamedTuple):
@@ -94,6 +99,12 @@ def sites_with_period(link: int, num_steps: int) -> Variant:
 def streaming_sites(link: int, workers: int, num_steps: int) -> Variant:
     """Returns sites that pace themselves."""
     exchange = streaming_of_sites(link, workers, num_steps)
+    return Variant("sites", lambda tx: optax.chain(tx, exchange))
+
+
+def flat_sites(link: int, workers: int, num_steps: int) -> Variant:
+    """Returns sites with the pace of streaming ones, and the flat rule."""
+    exchange = flat_rule_of_sites(link, workers, num_steps)
     return Variant("sites", lambda tx: optax.chain(tx, exchange))
 
 
@@ -162,9 +173,10 @@ def measure(
     tuned = list(zip(COUNTS, rates, strict=True))
     scale = np.array([[loss(*run, seed) for run in tuned] for seed in range(seeds)])
     losses = {}
-    for label, (_, workers, is_headline, tasks) in contenders.items():
+    for label, (_, workers, is_headline, tasks, has_rate_of_one) in contenders.items():
         if is_headline or name in tasks:
             rate = rates[COUNTS.index(workers) if workers in COUNTS else -1]
+            rate = rates[0] if has_rate_of_one else rate
             own_seeds = range(seeds if is_headline else 1)
             losses[label] = np.array([loss(label, rate, seed) for seed in own_seeds])
     return Worths(rates, scale, losses)

@@ -58,6 +58,18 @@ class Worth(settings.RunOptions):
         found[f"{first}, less decay"] = worth.Contender(
             worth.with_less_decay(method, usual), tasks=("language", "recurrent")
         )
+        flat = worth.flat_sites(self.links[0], usual, self.steps)
+        for name, method, tasks in (
+            ("flat", flat, ("language", "mlp", "recurrent")),
+            (
+                "flat, less decay",
+                worth.with_less_decay(flat, usual),
+                ("language", "muon", "recurrent"),
+            ),
+        ):
+            found[f"{first}, {name}, rate of one"] = worth.Contender(
+                method, tasks=tasks, has_rate_of_one=True
+            )
         for workers in self.workers:
             method = worth.streaming_sites(self.links[0], workers, self.steps)
             found[f"{workers} {first}"] = worth.Contender(method, workers)
