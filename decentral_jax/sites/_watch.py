@@ -19,13 +19,15 @@ from decentral_jax.sites._runtime._tree import ModelTree, Named, path_name
 from decentral_jax.transforms._following import FollowingState
 from decentral_jax.transforms._undoing import undoes
 
-# A site warns when a leaf's lost exchanges outnumber its others by so many. A step can
-# lead a leaf of few entries back by chance, so such a leaf needs more.
-MOST_LOST = 5
-MOST_LOST_IF_SMALL = 12
+# A site warns when a leaf's undone exchanges outnumber its others by so many. A step
+# can lead a leaf of few entries back by chance, so such a leaf needs more.
+MOST_UNDONE = 5
+MOST_UNDONE_IF_SMALL = 12
 SMALL = 16  # entries
-# A step that changes a leaf by this share of its length has overwritten it.
-OVERWRITING = 0.75
+# A step that changes a leaf by this share of its length has overwritten it. So do the
+# first steps of a leaf that begins at zero, and a site warns only after many more.
+OVERWRITING = 1 / 3
+MOST_OVERWRITTEN = 20
 # A copy of the parameters may have more or fewer digits than they have.
 COPY_TOLERANCE = 2**-7
 
@@ -58,7 +60,8 @@ class Watch:
         self._num_earlier = 0  # of these, before the last step
         self._last_step: Sample | None = None
         self._exchange: tuple[Sample, Sample] | None = None  # until the next step
-        self._lost = np.zeros(len(self._names), int)
+        self._undone = np.zeros(len(self._names), int)
+        self._overwritten = np.zeros(len(self._names), int)
         self._is_small = np.array([sizes[name] < SMALL for name in self._names])
         self._has_reported_undoing = False
         # The leaves of the optimizer's state that began as copies of a sampled leaf.
@@ -141,14 +144,22 @@ class Watch:
             or not before.shapes == moved.shapes == after.shapes
         ):
             return
-        is_lost = undoes(before.rows, moved.rows, after.rows)
-        is_lost |= _overwrites(moved.rows, after.rows) & ~self._is_small
         has_moved = (moved.rows != before.rows).any(axis=1)
-        self._lost = np.maximum(self._lost + np.where(is_lost, 1, -1) * has_moved, 0)
-        excess = self._lost - np.where(self._is_small, MOST_LOST_IF_SMALL, MOST_LOST)
-        if excess.max() >= 0:
+
+        def counted(counts: np.ndarray, is_lost: np.ndarray) -> np.ndarray:
+            return np.maximum(counts + np.where(is_lost, 1, -1) * has_moved, 0)
+
+        is_undone = undoes(before.rows, moved.rows, after.rows)
+        is_overwritten = _overwrites(moved.rows, after.rows) & ~self._is_small
+        self._undone = counted(self._undone, is_undone)
+        self._overwritten = counted(self._overwritten, is_overwritten)
+        most_undone = np.where(self._is_small, MOST_UNDONE_IF_SMALL, MOST_UNDONE)
+        is_lost = (self._undone >= most_undone) | (
+            self._overwritten >= MOST_OVERWRITTEN
+        )
+        if is_lost.any():
             self._has_reported_undoing = True
-            _mistakes.report_undone_exchanges(self._names[np.argmax(excess)])
+            _mistakes.report_undone_exchanges(self._names[np.argmax(is_lost)])
 
     # The optimizer
 
@@ -194,7 +205,7 @@ class Watch:
 
 
 def _overwrites(moved: np.ndarray, after: np.ndarray) -> np.ndarray:
-    """Returns for each row whether a step has left little of it."""
+    """Returns for each row whether a step has replaced much of it."""
     with np.errstate(all="ignore"):
         step = np.linalg.norm(after - moved, axis=1)
         return step > OVERWRITING * np.linalg.norm(moved, axis=1)

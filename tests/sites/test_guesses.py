@@ -107,15 +107,21 @@ def test_a_late_job_with_master_weights_continues_the_run(follows, tmp_path, cap
         np.testing.assert_allclose(state["params"], 100 - 23 * 0.01, rtol=1e-5)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("is_marked", [False, True])
 def test_state_that_each_step_overwrites_is_named(is_marked, tmp_path, caplog):
-    model = {"w": START, "scales": START}
+    """A step changes the scales by half of their length, as with a history of fp8.
+
+    The other leaf walks away from zero, so its first steps are as long as that, too.
+    """
+    model = {"w": ZEROS, "scales": START}
     untrained = {"w": False, "scales": is_marked}
     with Site(model, tmp_path, untrained=untrained) as site:
         model = site.params
-        while site.step < 20:
+        while site.step < 50:
             new = normal(SHAPE, seed=site.step)
-            model = site.sync({"w": model["w"] + 0.01 * new, "scales": new})
+            scales = 0.87 * model["scales"] + 0.5 * new
+            model = site.sync({"w": model["w"] + 0.01 * new, "scales": scales})
         site.finish(model)
     told = ["to 'scales'" in x and "untrained" in x for x in caplog.messages]
     assert told == [True] * (not is_marked)
@@ -195,12 +201,15 @@ def test_finish_knows_a_copy_of_an_earlier_model(period, copy, tmp_path, caplog)
 
 
 @PERIODS
-def test_finish_takes_a_copy_of_the_last_model_or_a_further_step(period, tmp_path):
+def test_finish_takes_new_values_for_no_earlier_model(period, tmp_path, caplog):
+    """Of a step without `sync`, only fragments that are still to be sent get a part."""
     for further in 0, 1:
         with Site(ZEROS, tmp_path / str(further), period=period) as site:
             params = site.sync(site.sync(site.sync(site.params + 1) + 1) + 1)
             final = site.finish(np.asarray(params) + further)
-        assert (final == 3 + further).all()
+        assert final.min() >= 3
+        assert final.max() == 3 + further
+    assert not caplog.messages
 
 
 def test_an_own_start_shows_also_if_the_first_rows_are_equal(tmp_path, caplog):
