@@ -20,7 +20,7 @@ def shown_table(docs: Path, name: str) -> str:
 
 
 def write_table(docs: Path, name: str, file: Path, command: str) -> None:
-    """Writes a table on its page, with its command, hardware, and package versions.
+    """Writes a table on its page, with its command, hardware, versions, and commit.
 
     Args:
       docs: Folder of the documentation.
@@ -30,11 +30,11 @@ def write_table(docs: Path, name: str, file: Path, command: str) -> None:
 
     Raises:
       UsageError: If the pages do not have exactly one place for the table, or the file
-        does not record the device and the packages.
+        does not record the device, the packages, and the commit.
     """
     table, _, comment = read_result(file).partition("<!--")
     origin = dict(re.findall(r"^(\w+): (.*?)\r?$", comment, re.MULTILINE))
-    for entry in "device", "packages":
+    for entry in "device", "packages", "commit":
         if entry not in origin:
             raise UsageError(
                 f"{file} does not record the {entry} of its run: run the experiment "
@@ -46,7 +46,7 @@ def write_table(docs: Path, name: str, file: Path, command: str) -> None:
     hardware = origin["device"].removeprefix(f"{devices}, ")
     machine = (
         f"<small>Hardware: {hardware}. JAX devices: {devices}. "
-        f"Software: {origin['packages']}.</small>"
+        f"Software: {origin['packages']}. Commit: {origin['commit']}.</small>"
     )
     shown = f"{table}`{command}`\n\n{machine}\n"
     texts = _texts(docs)

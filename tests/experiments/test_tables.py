@@ -72,7 +72,7 @@ def test_writes_missing_tables_and_those_of_other_commands(quick, monkeypatch, c
         r"Before\.\n\n<!-- table: quick/synthetic -->\n.*\| DeTAG \| .*"
         r"\n`python -m experiments synthetic --iterations 20 --seeds 1`\n"
         r"\n<small>Hardware: \d+ cores? of [^\n]+\. JAX devices: \d+ x cpu\. "
-        r"Software: Python [^\n]+</small>\n"
+        r"Software: Python [^\n]+ Commit: [^\n]+</small>\n"
         r"<!-- end of table -->\n\nAfter\.\n",
         text,
         re.S,
@@ -113,7 +113,7 @@ def test_skips_and_failures(quick, monkeypatch, capsys):
 def test_a_table_is_written_on_the_one_page_that_has_its_place(tmp_path):
     result = tmp_path / "result.txt"
     result.write_text(
-        "| a |\n\n<!--\ncommand: c\npackages: jax 1\n"
+        "| a |\n\n<!--\ncommand: c\ncommit: 1a2b3c4\npackages: jax 1\n"
         "device: 2 x A100, 1 x T4, 4 cores, Linux\n-->\n"
     )
     (tmp_path / "first.md").write_text("No table.\n")
@@ -123,7 +123,7 @@ def test_a_table_is_written_on_the_one_page_that_has_its_place(tmp_path):
     pages.write_table(tmp_path, "quick/synthetic", result, "run it")
     assert pages.shown_table(tmp_path, "quick/synthetic") == (
         "| a |\n\n`run it`\n\n<small>Hardware: 4 cores, Linux. "
-        "JAX devices: 2 x A100, 1 x T4. Software: jax 1.</small>\n"
+        "JAX devices: 2 x A100, 1 x T4. Software: jax 1. Commit: 1a2b3c4.</small>\n"
     )
     assert (tmp_path / "second.md").read_text().endswith("After.\n")
     (tmp_path / "first.md").write_text(EMPTY)
@@ -131,13 +131,19 @@ def test_a_table_is_written_on_the_one_page_that_has_its_place(tmp_path):
         pages.write_table(tmp_path, "quick/synthetic", result, "run it")
 
 
-@pytest.mark.parametrize(
-    ("recorded", "missing"), [("packages", "device"), ("device", "packages")]
-)
-def test_a_table_without_its_origin_is_refused(tmp_path, recorded, missing):
+@pytest.mark.parametrize("missing", ["device", "packages", "commit"])
+def test_a_table_without_its_origin_is_refused(tmp_path, missing):
+    recorded = {"device", "packages", "commit"} - {missing}
+    origin = "".join(f"{entry}: something\n" for entry in recorded)
     result = tmp_path / "result.txt"
-    result.write_text(f"| a |\n\n<!--\n{recorded}: something\n-->\n")
+    result.write_text(f"| a |\n\n<!--\n{origin}-->\n")
     (tmp_path / "page.md").write_text(EMPTY)
     with pytest.raises(UsageError, match=rf"result\.txt does not record the {missing}"):
         pages.write_table(tmp_path, "quick/synthetic", result, "run it")
     assert (tmp_path / "page.md").read_text() == EMPTY
+
+
+def test_each_stamp_in_the_manual_names_a_commit():
+    stamps = re.findall(r"<small>Hardware: .*", manual())
+    assert len(stamps) > 20
+    assert [x for x in stamps if not re.search(r"ommit:? [0-9a-f]{7}", x)] == []
