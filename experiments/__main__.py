@@ -11,7 +11,8 @@ EXTRA = ("flax", "matplotlib", "plotly", "rich", "scikit-learn", "sklearn", "tyr
 # Versions of XLA that lack the extra option ignore it.
 FAST_COMPILING = (
     "--xla_backend_optimization_level=1 --xla_llvm_disable_expensive_passes=true "
-    "--xla_backend_extra_options=xla_cpu_disable_new_fusion_emitters=true"
+    "--xla_backend_extra_options=xla_cpu_disable_new_fusion_emitters=true,"
+    "xla_cpu_disable_tiled_emitter=true"
 )
 
 

@@ -21,6 +21,7 @@ QUEUE = "20ms"
 # Linux's default, whatever this machine uses. With BBR, gossip with several neighbors
 # reached 68 to 85 % of 100 Mbit/s, and with CUBIC 91 to 97 %.
 CONGESTION_CONTROL = "cubic"
+TWO_PACKETS = 3072  # bytes
 # From linux/sched.h: CLONE_NEWNS and CLONE_NEWNET.
 OWN_MOUNTS_AND_NETWORK = 0x00020000 | 0x40000000
 
@@ -32,7 +33,7 @@ def burst(megabits: float) -> int:
     for the lost time, up to this size. With a burst of 2 ms at full rate, eight hosts
     on two cores reached 74 % of 100 Mbit/s through plain sockets, and 90 % with 10 ms.
     """
-    return int(np.clip(megabits * 1e6 / 8 * 0.01, 16_384, 262_144))
+    return int(np.clip(megabits * 1e6 / 8 * 0.01, TWO_PACKETS, 262_144))
 
 
 def _require_root() -> None:

@@ -4,10 +4,10 @@
 programs of `benchmarks.race.entrants`, on eight hosts in network namespaces. Every step
 is padded to one fixed time, so that the shared cores do not decide. Each program has a
 schedule that ends at the target; a heat that misses it is repeated with another length.
-The race takes about six hours, and continues in `--out` where it has stopped.
+The race takes about seven CPU hours, and continues in `--out` where it has stopped.
 
 Needs root, SeaweedFS, socat, openssl, and dict-gcide; and for the rivals, Python 3.12
-with PyTorch, torchft 0.2.0, opentelemetry-sdk 1.39, and gradientmail[s3] 0.0.2
+with PyTorch, torchft 0.2.0, opentelemetry-sdk 1.39, and gradientmail[s3,zstd] 0.0.2
 (--torch-python).
 """
 
@@ -22,26 +22,45 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from benchmarks.race import heat, planned, results, task
-from benchmarks.race.entrants import CONDITIONS, ENTRANTS, PERFECT
+from benchmarks.race import heat, planned, results
+from benchmarks.race.entrants import (
+    ALONE,
+    CONDITIONS,
+    ENTRANTS,
+    IN_LOCK_STEP,
+    ON_HELD_OUT,
+    PERFECT,
+    SLOW_LINKS,
+)
 from benchmarks.race.heat import Outcome
+from benchmarks.race.results import Case
 from benchmarks.race.simulation import simulate
+from benchmarks.race.task import (
+    HELD_OUT,
+    MACHINES,
+    MAIN,
+    MOST_STEPS,
+    STEP_SECONDS,
+    TASKS,
+    TOLERANCE,
+    WEIGHT_DECAY,
+)
 from benchmarks.support import command
 from decentral_jax.planning import Network
 from experiments import pages, report
 from experiments.errors import UsageError
 from experiments.training.resuming import Memory
 
-SHOWN_COMMAND = "python -m benchmarks.race --torch-python PYTHON"
+SEEDS = 3
 MOST_ATTEMPTS = 4
 
 
-def _heat(
-    name: str, condition: str, seed: int, steps: int, options: argparse.Namespace
-) -> Outcome:
+def _heat(case: Case, seed: int, steps: int, options: argparse.Namespace) -> Outcome:
     """Runs a heat in a process of its own, unless the race has its outcome."""
+    task, condition, name = case
     words = [sys.executable, "-m", heat.__name__, name, f"--condition={condition}"]
-    words += [f"--seed={seed}", f"--set=steps={steps}"]
+    words += [f"--task={task}", f"--seed={seed}", f"--set=steps={steps}"]
+    words += [f"--slow-motion={options.slow_motion}"]
     words += [f"--torch-python={options.torch_python}"]
     words += [f"--dictionary-dir={options.dictionary_dir}"]
     # With it, machines that share the cores need not compile what one has compiled.
@@ -53,10 +72,31 @@ def _heat(
     def run() -> dict:
         return json.loads(subprocess.check_output(words, env=cache | os.environ))
 
+    is_simulated = seed > 0 and ENTRANTS[name].program in IN_LOCK_STEP
+    words += ["--simulate"] * is_simulated
     settings = ENTRANTS[name].settings_for(condition) | {"steps": steps}
-    part = f"{name}, {condition}, seed {seed}, {settings}"
+    where = "simulated" if is_simulated else condition
+    part = f"{task}, {where}, {name}, seed {seed}, {sorted(settings.items())}"
     stored = _remembered(options, part, run)
-    return Outcome(*(stored[field].tolist() for field in Outcome._fields))
+    outcome = Outcome(*(stored[field].tolist() for field in Outcome._fields))
+    if is_simulated:
+        return at_pace_of(to_target(case, 0, options), outcome)
+    return outcome
+
+
+def at_pace_of(measured: Outcome, simulated: Outcome) -> Outcome:
+    """Joins two seeds of a program in lock-step.
+
+    Its pace does not depend on the seed, nor its loss on the network.
+    """
+    factor = simulated.steps / measured.steps
+    return measured._replace(
+        steps=simulated.steps,
+        loss=simulated.loss,
+        seconds=factor * measured.seconds,
+        megabytes=factor * measured.megabytes,
+        clock=factor * measured.clock,
+    )
 
 
 def whole_steps(settings: dict[str, Any]) -> int:
@@ -64,21 +104,20 @@ def whole_steps(settings: dict[str, Any]) -> int:
     return settings.get("accumulate") or settings.get("period", 1)
 
 
-def to_target(
-    name: str, condition: str, seed: int, options: argparse.Namespace
-) -> Outcome:
+def to_target(case: Case, seed: int, options: argparse.Namespace) -> Outcome:
     """Returns the first heat that ends near the target."""
-    settings = ENTRANTS[name].settings_for(condition)
+    task = TASKS[case.task]
+    settings = ENTRANTS[case.name].settings_for(case.condition)
     steps = settings["steps"]
     unit = whole_steps(settings)
     for _ in range(MOST_ATTEMPTS):
-        outcome = _heat(name, condition, seed, steps, options)
-        print(f"{name}, {condition}, seed {seed}: {outcome[:-1]}", flush=True)
-        if abs(outcome.loss - task.TARGET) <= task.TOLERANCE:
+        outcome = _heat(case, seed, steps, options)
+        print(f"{', '.join(case)}, seed {seed}: {outcome}", flush=True)
+        if abs(outcome.loss - task.target) <= TOLERANCE:
             return outcome
-        wanted = min(steps * task.length_factor(outcome.loss), task.MOST_STEPS)
+        wanted = min(steps * task.length_factor(outcome.loss), MOST_STEPS)
         steps = unit * int(wanted / unit)
-    raise RuntimeError(f"{name} has missed the target {MOST_ATTEMPTS} times")
+    raise RuntimeError(f"{case.name} has missed the target {MOST_ATTEMPTS} times")
 
 
 def _remembered(options: argparse.Namespace, name: str, compute: Callable) -> Any:
@@ -87,14 +126,14 @@ def _remembered(options: argparse.Namespace, name: str, compute: Callable) -> An
 
 def perfect_seconds(machines: int, options: argparse.Namespace) -> float:
     """Returns the seconds to the target of a simulated, instant all-reduce."""
-    settings = PERFECT[machines] | {"machines": machines}
+    task = TASKS[MAIN]
+    settings = PERFECT[machines] | {"machines": machines, "decay": WEIGHT_DECAY}
     stored = _remembered(
         options,
         f"perfect, {settings}",
-        lambda: {"loss": simulate("DDP", settings, 0, options.dictionary_dir)},
+        lambda: {"loss": simulate(task, "DDP", settings, 0, options.dictionary_dir)},
     )
-    factor = task.length_factor(float(stored["loss"]))
-    return settings["steps"] * task.STEP_SECONDS * factor
+    return settings["steps"] * STEP_SECONDS * task.length_factor(float(stored["loss"]))
 
 
 def measured_network(condition: str, options: argparse.Namespace) -> Network:
@@ -107,18 +146,32 @@ def measured_network(condition: str, options: argparse.Namespace) -> Network:
     return Network(**json.loads(str(stored["json"])))
 
 
+def _shown(options: argparse.Namespace) -> str:
+    """Returns the command for the pages."""
+    words = ["python -m benchmarks.race --torch-python PYTHON"]
+    if options.seeds != SEEDS:
+        words += ["--seeds", str(options.seeds)]
+    if options.tasks != [*TASKS]:
+        words += ["--tasks", *options.tasks]
+    if options.slow_motion != 1:
+        words += ["--slow-motion", f"{options.slow_motion:g}"]
+    return " ".join(words)
+
+
 def write_results(outcomes: results.Outcomes, options: argparse.Namespace) -> None:
     """Prints and writes the tables and the picture."""
-    scale = {1: results.seconds_to_target(outcomes["slow", results.ALONE]).mean()}
+    scale = {1: results.seconds(outcomes, Case(MAIN, "distant", ALONE)).mean()}
     scale |= {machines: perfect_seconds(machines, options) for machines in PERFECT}
-    links = {link for link, _ in results.PLANNED.keys() & outcomes.keys()}
-    steps = round(scale[task.MACHINES] / task.STEP_SECONDS)
+    links = [x for x in options.conditions if not CONDITIONS[x].is_disturbed]
+    steps = round(scale[MACHINES] / STEP_SECONDS)
     plans = {x: planned.predict(measured_network(x, options), steps) for x in links}
     tables = {
         "headline": results.headline(outcomes, scale),
         "heats": results.heats(outcomes, scale),
         "planner": results.planner(outcomes, plans),
     }
+    if HELD_OUT in options.tasks:
+        tables["held_out"] = results.held_out(outcomes)
     output = report.Output(options)
     for name, table in tables.items():
         output.table(name, table)
@@ -127,9 +180,24 @@ def write_results(outcomes: results.Outcomes, options: argparse.Namespace) -> No
         figure.savefig(options.write / "images/race.png", dpi=120)
         for name in tables:
             file = options.out / f"{name}.md"
-            pages.write_table(options.write, f"race/{name}", file, SHOWN_COMMAND)
+            pages.write_table(options.write, f"race/{name}", file, _shown(options))
     output.figure("race", figure)
     output.close()
+
+
+def heats_of(options: argparse.Namespace) -> list[tuple[Case, int]]:
+    """Returns what to run, with its seed."""
+    cases = [
+        Case(MAIN, condition, name)
+        for condition in options.conditions
+        for name in options.only
+        if getattr(ENTRANTS[name], condition) is not None
+    ]
+    slow = [x for x in cases if x.condition in SLOW_LINKS]
+    cases += [x._replace(task=HELD_OUT) for x in slow if x.name in ON_HELD_OUT]
+    further = [(case, seed) for seed in range(1, options.seeds) for case in slow]
+    heats = [(case, 0) for case in cases] + further
+    return [(case, seed) for case, seed in heats if case.task in options.tasks]
 
 
 def main() -> None:
@@ -138,31 +206,26 @@ def main() -> None:
     add = parser.add_argument
     add("--only", nargs="+", choices=ENTRANTS, default=[*ENTRANTS])
     add("--conditions", nargs="+", choices=CONDITIONS, default=[*CONDITIONS])
-    add("--seeds", type=int, default=3, help="on the slow link; the others have one")
+    add("--tasks", nargs="+", choices=TASKS, default=[*TASKS])
+    add("--seeds", type=int, default=SEEDS, help="on the slow links; else one")
     add("--together", type=int, default=1, help="heats at once; each needs two cores")
     add("--out", type=Path, default=Path("results/race"))
     add("--write", type=Path, help="folder of pages to put the results in")
     heat.add_options(parser)
     options = parser.parse_args()
-    if min(options.seeds, options.together) < 1:
-        raise UsageError("--seeds and --together must be positive.")
-    cases = [
-        (name, condition, seed)
-        for condition in options.conditions
-        for seed in range(options.seeds if condition == "slow" else 1)
-        for name in options.only
-        if getattr(ENTRANTS[name], condition) is not None
-    ]
-    heat.check_programs({ENTRANTS[name].program for name, *_ in cases}, options)
+    if min(options.seeds, options.together, options.slow_motion) < 1:
+        raise UsageError("--seeds, --together, and --slow-motion must be at least 1.")
+    heats = heats_of(options)
+    heat.check_programs({ENTRANTS[case.name].program for case, _ in heats}, options)
     outcomes = collections.defaultdict(list)
     with concurrent.futures.ThreadPoolExecutor(options.together) as threads:
-        finished = threads.map(lambda case: to_target(*case, options=options), cases)
-        for (name, condition, _), outcome in zip(cases, finished, strict=True):
-            outcomes[condition, name].append(outcome)
-    if ("slow", results.ALONE) in outcomes:
+        finished = threads.map(lambda one: to_target(*one, options), heats)
+        for (case, _), outcome in zip(heats, finished, strict=True):
+            outcomes[case].append(outcome)
+    if (MAIN, "distant", ALONE) in outcomes:
         write_results(outcomes, options)
     else:
-        print("The tables need one machine on the slow link, as their scale.")
+        print("The tables need one machine on the distant link, as their scale.")
 
 
 if __name__ == "__main__":

@@ -2,8 +2,7 @@
 
 from typing import Any, NamedTuple
 
-from benchmarks.network.namespaces import QUEUE
-from benchmarks.support import real_size
+from benchmarks.race.task import MACHINES, WEIGHT_DECAY
 
 # The rivals, with the modules that they import.
 RIVALS = {"DDP": "torch", "torchft": "torchft", "GradientMail": "gradientmail"}
@@ -16,50 +15,55 @@ class Condition(NamedTuple):
 
     mbit: float
     round_trip_ms: float
-    queue: str
+    queue_ms: float  # the longest that a packet waits for a link
     is_disturbed: bool = False
 
 
 CONDITIONS = {
-    "slow": Condition(50, 60, real_size.QUEUE),
-    "fast": Condition(1000, 1, QUEUE),
-    "disturbed": Condition(50, 60, real_size.QUEUE, is_disturbed=True),
+    # Round trips decide. With a shorter queue, TCP does not fill this link.
+    "distant": Condition(50, 60, 150),
+    # Bytes decide: the model at two bits needs four steps up and down. So do 1.1
+    # billion parameters at 8 s per step, on 140 Mbit/s with a round trip of 100 ms.
+    # The queue holds a first window of TCP from each other machine.
+    "narrow": Condition(1.08, 1.25, 1000),
+    "fast": Condition(1000, 1, 20),
+    "disturbed": Condition(50, 60, 150, is_disturbed=True),
 }
+SLOW_LINKS = "distant", "narrow"
 
 
 class Entrant(NamedTuple):
     """A program with its settings. "steps" counts the batches of one machine."""
 
     program: str
-    slow: dict[str, Any]
+    distant: dict[str, Any]
     # What differs under the other conditions; None if it does not take part.
+    narrow: dict[str, Any] | None = None
     fast: dict[str, Any] | None = None
     disturbed: dict[str, Any] | None = None
 
     def settings_for(self, condition: str) -> dict[str, Any]:
         """Returns the settings under one of `CONDITIONS`."""
-        return self.slow | (getattr(self, condition) or {})
+        return {"decay": WEIGHT_DECAY} | self.distant | (getattr(self, condition) or {})
 
 
-# The rate of this library's programs is that of an all-reduce, as the manual says.
-RATE = 0.01
+ALONE = "one machine"
+# What the manual says: the optimizer of one machine, with less weight decay.
+FLAT = {"outer": "flat", "rate": 0.006, "decay": WEIGHT_DECAY / MACHINES}
 
 ENTRANTS = {
-    "one machine": Entrant("one machine", {"steps": 5400, "rate": 0.003}),
+    ALONE: Entrant(ALONE, {"steps": 5400, "rate": 0.003}),
+    "one machine, Muon": Entrant(ALONE, {"steps": 3400, "rate": 0.004, "muon": True}),
     "DDP": Entrant(
         "DDP",
-        {"steps": 1372, "rate": 0.016, "accumulate": 4},
-        fast={"steps": 780, "rate": 0.012, "accumulate": 1},
-    ),
-    "DDP, PowerSGD": Entrant(
-        "DDP",
-        {"steps": 1980, "rate": 0.016, "accumulate": 6, "rank": 16},
-        fast={"steps": 850, "rate": 0.012, "accumulate": 1},
+        {"steps": 1372, "rate": 0.016, "accumulate": 4, "rank": 0, "half": True},
+        narrow={"steps": 1980, "accumulate": 6, "rank": 16},
+        fast={"steps": 780, "rate": 0.012, "accumulate": 1, "half": False},
     ),
     "torchft": Entrant(
         "torchft",
         {
-            "steps": 1890,
+            "steps": 1980,
             "rate": 0.006,
             "period": 30,
             "fragments": 1,
@@ -67,9 +71,19 @@ ENTRANTS = {
             "blend": 0.0,
             "outer_rate": 1.0,
             "momentum": 0.8,
+            "bits": 32,
+        },
+        narrow={
+            "steps": 1536,
+            "period": 24,
+            "fragments": 6,
+            "delay": 3,
+            "momentum": 0.7,
+            "decay": 0.03,
+            "bits": 8,
         },
         fast={"steps": 1180, "rate": 0.008, "period": 4, "delay": 0, "momentum": 0.4},
-        disturbed={},
+        disturbed={"steps": 2040, "delay": 10},
     ),
     "GradientMail": Entrant(
         "GradientMail",
@@ -84,24 +98,25 @@ ENTRANTS = {
             "momentum": 0.7,
             "merge": "rda",
             "dtype": "BF16",
+            "compress_all": False,
             "poll": 0.5,
+            "syncer": False,
         },
-        fast={},
-        disturbed={},
+        narrow={"steps": 2970, "dtype": "F4", "compress_all": True, "syncer": True},
+        disturbed={"steps": 2970, "quorum": 6},
     ),
     "send_less": Entrant(
-        "send_less", {"steps": 1302, "rate": RATE, "ratio": 200}, fast={}
-    ),
-    "send_less, streaming": Entrant(
         "send_less",
-        {"steps": 1400, "rate": RATE, "ratio": 200, "streaming": True},
-        fast={},
+        FLAT | {"steps": 1050, "ratio": 200},
+        narrow={},
+        fast={"steps": 800, "ratio": 30},
     ),
     "sites": Entrant(
         "sites",
-        {"steps": 1950, "rate": RATE},
-        fast={"steps": 1500},
-        disturbed={"steps": 2030},
+        FLAT | {"steps": 1100},
+        narrow={"steps": 1440},
+        fast={"steps": 1000},
+        disturbed={},
     ),
 }
 
@@ -111,3 +126,6 @@ PERFECT = {
     4: {"steps": 1450, "rate": 0.008},
     8: {"steps": 780, "rate": 0.012},
 }
+
+# Who also runs on the task that no setting was chosen on: ours, and the best rival.
+ON_HELD_OUT = ALONE, "torchft", "send_less", "sites"

@@ -11,6 +11,7 @@ import argparse
 import contextlib
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -26,14 +27,17 @@ from flax.traverse_util import flatten_dict
 from benchmarks.network import internet
 from benchmarks.network.hosts import wait_until
 from benchmarks.network.namespaces import Hosts, isolate
-from benchmarks.race import entrants, task
-from benchmarks.race.entrants import CONDITIONS, ENTRANTS, Condition
-from benchmarks.race.jax_model import MODEL, loss_fn
+from benchmarks.race import entrants
+from benchmarks.race.entrants import ALONE, CONDITIONS, ENTRANTS, Condition
+from benchmarks.race.jax_model import loss_fn, model_of
+from benchmarks.race.machine import LONGEST_START
 from benchmarks.race.simulation import simulate, texts
+from benchmarks.race.task import MACHINES, MAIN, MOST_STEPS, STEP_SECONDS, TASKS
 from benchmarks.sites.bucket import Bucket
 from benchmarks.support import command
 from benchmarks.support.group import ENVIRONMENT, ROOT
 from benchmarks.support.interpreters import require
+from experiments.__main__ import FAST_COMPILING
 from experiments.errors import UsageError
 from experiments.quality.data import Examples
 
@@ -43,7 +47,6 @@ LONGEST_HEAT = 3600.0  # seconds
 # numbers, and the machine whose steps take twice as long.
 KILLS = {1: 1 / 3, 2: 2 / 3}
 SLOW_MACHINE = 3
-CURVE_POINTS = 30
 VARIABLES = {
     **ENVIRONMENT,
     "PYTHONPATH": str(ROOT),
@@ -64,7 +67,7 @@ class Outcome(NamedTuple):
     megabytes: float  # that a machine sends and receives, with the headers of packets
     clock: float  # the same seconds, with all that the shared cores have added
     late: float  # share of the steps whose computation took longer than its fixed time
-    curve: list[list[float]]  # pairs of seconds and the machines' mean training loss
+    slow_motion: float = 1.0  # real seconds for each of the above
 
 
 def _rows(examples: Examples) -> np.ndarray:
@@ -75,24 +78,25 @@ def _rows(examples: Examples) -> np.ndarray:
 
 @contextlib.contextmanager
 def _network(
-    condition: Condition, machines: int, has_bucket: bool, folder: Path
+    condition: Condition, slow_motion: float, has_bucket: bool, folder: Path
 ) -> Iterator[tuple[Hosts, dict[str, str]]]:
     """Yields the hosts, and the variables for the bucket, which is on one more host."""
+    mbit, round_trip_ms, queue_ms, _ = condition
     with contextlib.ExitStack() as stack:
-        hosts = stack.enter_context(Hosts(machines + 1))
-        internet.limit_sites(hosts, condition.mbit, condition.queue)
-        stack.enter_context(internet.far_apart(hosts, condition.round_trip_ms))
+        hosts = stack.enter_context(Hosts(MACHINES + 1))
+        internet.limit_sites(hosts, mbit / slow_motion, f"{queue_ms * slow_motion}ms")
+        stack.enter_context(internet.far_apart(hosts, round_trip_ms * slow_motion))
         variables = {}
         if has_bucket:
-            bucket = Bucket(folder, hosts.address(machines), hosts.inside(machines))
+            bucket = Bucket(folder, hosts.address(MACHINES), hosts.inside(MACHINES))
             variables = stack.enter_context(bucket).variables()
         yield hosts, variables
 
 
-def _set_priority(process: subprocess.Popen, niceness: int) -> None:
+def _set_policy(process: subprocess.Popen, policy: int) -> None:
     for thread in Path(f"/proc/{process.pid}/task").iterdir():
         with contextlib.suppress(ProcessLookupError):
-            os.setpriority(os.PRIO_PROCESS, int(thread.name), niceness)
+            os.sched_setscheduler(int(thread.name), policy, os.sched_param(0))
 
 
 def _supervise(
@@ -113,6 +117,7 @@ def _supervise(
     processes = [start(i) for i in numbers]
 
     def exist(*names: str) -> bool:
+        time.sleep(0.2)
         for i, process in enumerate(processes):
             if process.poll():
                 log = (folder / f"{i}.log").read_text()
@@ -121,18 +126,16 @@ def _supervise(
 
     # While they import and compile, they must not slow down other heats.
     for process in processes:
-        _set_priority(process, 19)
-    wait_until(
-        "all machines are ready", lambda: exist(*(f"{i}.ready" for i in numbers))
-    )
+        _set_policy(process, os.SCHED_IDLE)
+    ready = [f"{i}.ready" for i in numbers]
+    wait_until("all machines are ready", lambda: exist(*ready), LONGEST_START)
     for process in processes:
-        _set_priority(process, 0)
+        _set_policy(process, os.SCHED_OTHER)
     before = hosts.traffic()
     (folder / "start.part").write_text(str(time.monotonic()))
     (folder / "start.part").rename(folder / "start")
 
     def is_over() -> bool:
-        time.sleep(0.2)
         if kills:
             steps = (folder / "0.steps").read_text().count("\n")
             for i in [i for i in kills if kills[i] <= steps]:
@@ -153,31 +156,40 @@ def run(
     options: argparse.Namespace,
 ) -> Outcome:
     """Runs a heat."""
-    text = texts(options.dictionary_dir)
-    machines = 1 if program == "one machine" else task.MACHINES
-    step_seconds = [task.STEP_SECONDS] * machines
+    task = TASKS[options.task]
+    text = texts(task, options.dictionary_dir)
+    slowness = [1] * (MACHINES + 1)
     kills = {}
     if condition.is_disturbed:
-        step_seconds[SLOW_MACHINE] *= 2
+        slowness[SLOW_MACHINE] = 2
         kills = {i: share * settings["steps"] for i, share in KILLS.items()}
+    # torchft quantizes only on GPUs. In place of that, it gets a wider link.
+    saving = 32 / settings.get("bits", 32)
+    condition = condition._replace(mbit=saving * condition.mbit)
     words = sys.executable, "-m", "benchmarks.race.jax_programs"
     if program in entrants.RIVALS:
         words = options.torch_python, "-m", "benchmarks.race.torch_programs"
 
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        first = jax.jit(MODEL.init)(jax.random.key(seed), text.test[0][:1])["params"]
-        arrays: Any = flatten_dict(first, sep="/")
+        first = jax.jit(model_of(task).init)(jax.random.key(seed), text.test[0][:1])
+        arrays: Any = flatten_dict(first["params"], sep="/")
         np.savez(folder / "first.npz", **arrays)
-        np.save(folder / "rows.npy", _rows(text.batches(seed, task.MOST_STEPS)))
+        np.save(folder / "rows.npy", _rows(text.batches(seed, MOST_STEPS)))
         has_bucket = program in entrants.WITH_BUCKET
-        network = _network(condition, machines, has_bucket, folder / "bucket")
+        network = _network(
+            condition, options.slow_motion, has_bucket, folder / "bucket"
+        )
         hosts, variables = stack.enter_context(network)
+        if program == "send_less":  # whose machines cannot share what they compile
+            variables = {"XLA_FLAGS": FAST_COMPILING}
         order = {
+            "task": options.task,
             "program": program,
             "settings": settings,
-            "addresses": [hosts.address(i) for i in range(machines)],
-            "step_seconds": step_seconds,
+            "addresses": [hosts.address(i) for i in range(MACHINES)],
+            "slowness": slowness,
+            "slow_motion": options.slow_motion,
         }
         (folder / "order.json").write_text(json.dumps(order))
 
@@ -193,33 +205,36 @@ def run(
             stack.callback(process.kill)
             return process
 
-        megabytes = _supervise(start, hosts, kills, folder)
+        if settings.get("syncer"):
+            start(MACHINES)  # on the bucket's host
+        megabytes = _supervise(start, hosts, kills, folder) / saving
         with np.load(folder / "0.npz") as model:
-            loss = float(jax.jit(loss_fn)(dict(model), _rows(text.test).astype(int)))
+            tested = task, dict(model), _rows(text.test).astype(int)
+            loss = float(jax.jit(loss_fn, static_argnums=0)(*tested))
         clock = float((folder / "0.seconds").read_text())
-        logs = [np.loadtxt(folder / f"{i}.steps") for i in range(machines)]
-    seconds, late, curve = summarize(logs, clock, program in entrants.IN_LOCK_STEP)
-    return Outcome(settings["steps"], loss, seconds, megabytes, clock, late, curve)
+        logs = [np.loadtxt(folder / f"{i}.steps") for i in range(MACHINES)]
+        if options.logs:
+            shutil.copytree(folder, options.logs, dirs_exist_ok=True)
+    seconds, late = summarize(logs, clock, program in entrants.IN_LOCK_STEP)
+    measured = loss, seconds, megabytes, clock, late
+    return Outcome(settings["steps"], *measured, options.slow_motion)
 
 
 def summarize(
     logs: list[np.ndarray], clock: float, is_in_lock_step: bool
-) -> tuple[float, float, list[list[float]]]:
-    """Returns the fields `seconds`, `late`, and `curve`, from the machines' logs.
+) -> tuple[float, float]:
+    """Returns the fields `seconds` and `late`, from the machines' logs.
 
     In lock-step, one machine that the cores have delayed holds up all others. So a step
     counts as its fixed time, plus the communication of the machine that came last.
     """
-    times, losses, waits, is_late = np.concatenate(logs).T
+    _, waits, is_late = np.concatenate(logs).T
     seconds = clock
     if is_in_lock_step:
-        ends = np.cumsum(task.STEP_SECONDS + waits.reshape(len(logs), -1).min(0))
+        steps = STEP_SECONDS + waits.reshape(len(logs), -1).min(0)
         after_last_step = clock - logs[0][-1, 0]
-        seconds = float(ends[-1] + after_last_step)
-        times = np.tile(ends, len(logs))
-    bins = np.array_split(np.argsort(times), CURVE_POINTS)
-    curve = [[float(times[x].mean()), float(losses[x].mean())] for x in bins]
-    return seconds, float(is_late.mean()), curve
+        seconds = float(steps.sum() + after_last_step)
+    return seconds, float(is_late.mean())
 
 
 def _changed(settings: dict[str, Any], assignments: list[str]) -> dict[str, Any]:
@@ -243,7 +258,13 @@ def check_programs(programs: set[str], options: argparse.Namespace) -> None:
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options that say where things are."""
+    """Adds the options that the race hands on to its heats."""
+    parser.add_argument(
+        "--slow-motion",
+        type=float,
+        default=1.0,
+        help="stretches steps and links by this factor, if the cores cannot keep up",
+    )
     parser.add_argument("--torch-python", default=sys.executable, help="for the rivals")
     parser.add_argument("--dictionary-dir", type=Path, default=Path("/usr/share/dictd"))
 
@@ -252,22 +273,28 @@ def main() -> None:
     """Runs one heat, and prints its outcome as JSON."""
     parser = command.parser(__doc__)
     parser.add_argument("entrant", choices=ENTRANTS)
-    parser.add_argument("--condition", choices=CONDITIONS, default="slow")
+    parser.add_argument("--condition", choices=CONDITIONS, default="distant")
     parser.add_argument("--set", nargs="+", default=[], metavar="NAME=VALUE")
     parser.add_argument("--seed", type=int, default=TUNING_SEED)
+    parser.add_argument("--task", choices=TASKS, default=MAIN)
     parser.add_argument("--simulate", action="store_true")
+    parser.add_argument("--logs", type=Path, help="folder to keep the machines' files")
     add_options(parser)
     options = parser.parse_args()
     entrant = ENTRANTS[options.entrant]
     settings = _changed(entrant.settings_for(options.condition), options.set)
-    if options.simulate:
+    if options.simulate or entrant.program == ALONE:
         if entrant.program in entrants.WITH_BUCKET:
             raise UsageError(
                 f"the loss of {options.entrant} depends on the network: leave out "
                 "--simulate."
             )
-        loss = simulate(entrant.program, settings, options.seed, options.dictionary_dir)
-        print(json.dumps({"steps": settings["steps"], "loss": loss}))
+        task, steps = TASKS[options.task], settings["steps"]
+        loss = simulate(
+            task, entrant.program, settings, options.seed, options.dictionary_dir
+        )
+        seconds = steps * STEP_SECONDS
+        print(json.dumps(Outcome(steps, loss, seconds, 0, seconds, 0)._asdict()))
         return
     isolate()
     condition = CONDITIONS[options.condition]

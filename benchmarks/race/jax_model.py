@@ -7,24 +7,28 @@ import optax
 from flax.traverse_util import unflatten_dict
 
 import decentral_jax as dj
-from benchmarks.race import task
+from benchmarks.race.task import B2, LARGEST_NORM, Task
 from experiments.quality.data import VOCABULARY
 from experiments.quality.training import loss_of
 from experiments.training.models import Transformer
 
-MODEL = Transformer(VOCABULARY, task.WIDTH, task.LAYERS, task.HEADS)
-CLIP = optax.clip_by_global_norm(task.LARGEST_NORM)
+CLIP = optax.clip_by_global_norm(LARGEST_NORM)
 
 
-def loss_fn(params: dict[str, Any], rows: Any) -> jax.Array:
+def model_of(task: Task) -> Transformer:
+    """Constructs the model."""
+    return Transformer(VOCABULARY, task.width, task.layers, task.heads)
+
+
+def loss_fn(task: Task, params: dict[str, Any], rows: Any) -> jax.Array:
     """Returns the mean cross-entropy; the keys of the parameters are their paths."""
-    logits = MODEL.apply({"params": unflatten_dict(params, "/")}, rows[:, :-1])
-    return loss_of(logits, rows[:, 1:])
+    variables = {"params": unflatten_dict(params, "/")}
+    return loss_of(model_of(task).apply(variables, rows[:, :-1]), rows[:, 1:])
 
 
-def adamw(rate: optax.ScalarOrSchedule) -> optax.GradientTransformation:
+def adamw(rate: optax.ScalarOrSchedule, decay: float) -> optax.GradientTransformation:
     """Constructs the optimizer, without its clipping."""
-    return optax.adamw(rate, b2=task.B2, weight_decay=task.WEIGHT_DECAY)
+    return optax.adamw(rate, b2=B2, weight_decay=decay)
 
 
 def send_less(
@@ -35,6 +39,6 @@ def send_less(
         optimizer,
         ratio=settings["ratio"],
         num_steps=settings["steps"],
-        streaming=settings.get("streaming", False),
+        outer=settings["outer"],
     )
     return optax.chain(CLIP, algorithm)

@@ -1,63 +1,56 @@
 """The programs of the race that use this library: one process per machine."""
 
+import functools
 import itertools
+import tempfile
 
 import jax
 import optax
 
 import decentral_jax as dj
 from benchmarks.race.jax_model import CLIP, adamw, loss_fn, send_less
-from benchmarks.race.machine import Machine
+from benchmarks.race.machine import LONGEST_START, Machine
 from experiments.quality.training import schedule
 
 COORDINATOR_PORT = 29_781
-LOCAL = optax.chain(CLIP, adamw(1.0))
-
-
-# The rate is an argument, so that all runs find this step in the compilation cache.
-@jax.jit
-def _local_step(params, state, rows, rate):
-    loss, grads = jax.value_and_grad(loss_fn)(params, rows)
-    updates, state = LOCAL.update(grads, state, params)
-    return optax.apply_updates(params, optax.tree.scale(rate, updates)), state, loss
-
-
-def _compiled_local_state(machine: Machine) -> optax.OptState:
-    """Compiles `_local_step`, and returns its first state."""
-    state = jax.jit(LOCAL.init)(machine.first)
-    jax.block_until_ready(_local_step(machine.first, state, machine.batch(), 0.0))
-    return state
-
-
-def alone(machine: Machine) -> None:
-    """Trains without any other machine."""
-    params = machine.first
-    state = _compiled_local_state(machine)
-    machine.wait_for_start()
-    for step in range(machine.settings["steps"]):
-        rate = machine.rate(step)
-        params, state, loss = _local_step(params, state, machine.batch(), rate)
-        loss = float(loss)
-        machine.pace()
-        machine.resume(loss)
-    machine.end(jax.device_get(params))
 
 
 def site(machine: Machine) -> None:
-    """Trains as a site, with default arguments."""
-    steps = machine.settings["steps"]
-    state = _compiled_local_state(machine)
-    with dj.sites.Site(machine.first, "s3://runs/race", num_steps=steps) as site:
+    """Trains as a site, which sets its own pace."""
+    settings = machine.settings
+    optimizer = optax.chain(CLIP, adamw(1.0, settings["decay"]))
+
+    # The rate is an argument, so that all runs find this step in the compilation cache.
+    @jax.jit
+    def train_step(params, state, rows, rate):
+        grads = jax.grad(functools.partial(loss_fn, machine.task))(params, rows)
+        updates, state = optimizer.update(grads, state, params)
+        return optax.apply_updates(params, optax.tree.scale(rate, updates)), state
+
+    state = jax.jit(optimizer.init)(machine.first)
+    options = {"num_steps": settings["steps"], "outer": settings["outer"]}
+    options["poll"] = machine.slow_motion  # the default of one second
+    # The exchange compiles in a run of its own, before the clock starts.
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        dj.sites.Site(machine.first, folder, **options) as site,
+    ):
+        site.finish(site.sync(train_step(site.params, state, machine.batch(), 0.1)[0]))
+    with dj.sites.Site(machine.first, "s3://runs/race", **options) as site:
         params = site.params
-        jax.block_until_ready(_local_step(params, state, machine.batch(), 0.0))
+        # The step is compiled anew for arrays that it has returned itself.
+        stepped = train_step(params, state, machine.batch(), 0.0)
+        jax.block_until_ready(train_step(*stepped, machine.batch(), 0.0))
         machine.wait_for_start()
-        while site.step < steps:
-            rate = machine.rate(site.step)
-            params, state, loss = _local_step(params, state, machine.batch(), rate)
-            loss = float(loss)
+        while site.step < settings["steps"]:
+            stepped = train_step(
+                params, state, machine.batch(), machine.rate(site.step)
+            )
+            params, state = jax.block_until_ready(stepped)
             machine.pace()
             params = site.sync(params)
-            machine.resume(loss)
+            machine.resume()
+        print(site.status, flush=True)
         machine.end(jax.device_get(site.finish(params)))
 
 
@@ -65,16 +58,19 @@ def one_job(machine: Machine) -> None:
     """Trains with `dj.send_less`. Its messages do not overlap with the padded time."""
     count = len(machine.addresses)
     dj.initialize(
-        600,
+        LONGEST_START,
         coordinator_address=f"{machine.addresses[0]}:{COORDINATOR_PORT}",
         num_processes=count,
         process_id=machine.number,
     )
     workers = dj.Workers(count)
-    steps = machine.settings["steps"]
-    tx = send_less(adamw(schedule(machine.settings["rate"], steps)), machine.settings)
+    settings = machine.settings
+    steps = settings["steps"]
+    tx = send_less(
+        adamw(schedule(settings["rate"], steps), settings["decay"]), settings
+    )
     costs = dj.communication_costs(tx, machine.first, axis_sizes={"workers": count})
-    gradient = workers.spmd(jax.value_and_grad(loss_fn))
+    gradient = workers.spmd(jax.grad(functools.partial(loss_fn, machine.task)))
 
     @workers.spmd
     def update(params, state, grads):
@@ -89,22 +85,21 @@ def one_job(machine: Machine) -> None:
     first_state = workers.spmd(tx.init)(first)
     params, state = first, first_state
     for _ in costs:
-        params, state = update(params, state, gradient(params, own_batch())[1])
+        params, state = update(params, state, gradient(params, own_batch()))
     common_model = workers.spmd(dj.eval_params)
     jax.block_until_ready(common_model(state, params))
 
     params, state = first, first_state
     machine.wait_for_start()
     for cost in itertools.islice(itertools.cycle(costs), steps):
-        loss, grads = gradient(params, own_batch())
-        loss = float(_own(loss))
+        grads = jax.block_until_ready(gradient(params, own_batch()))
         if cost.count:
             machine.pace()
             params, state = jax.block_until_ready(update(params, state, grads))
         else:
             params, state = jax.block_until_ready(update(params, state, grads))
             machine.pace()
-        machine.resume(loss)
+        machine.resume()
     machine.end(jax.tree.map(_own, common_model(state, params)))
     jax.distributed.shutdown()
 
@@ -114,7 +109,7 @@ def _own(stacked: jax.Array):
     return jax.device_get(stacked.addressable_shards[0].data)[0]
 
 
-PROGRAMS = {"one machine": alone, "send_less": one_job, "sites": site}
+PROGRAMS = {"send_less": one_job, "sites": site}
 
 if __name__ == "__main__":
     this_machine = Machine()

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks.race import task
+from benchmarks.race.task import STEP_SECONDS, TASKS, rate_share
 
-LONGEST_START = 900.0  # seconds
+LONGEST_START = 1800.0  # seconds
 
 
 class Machine:
@@ -24,22 +24,28 @@ class Machine:
 
     Attributes:
       number: Its number, from 0.
+      task: What it trains.
       program: The name of the program that it runs.
       settings: Those of that program.
       addresses: Of all machines.
       first: The initial parameters, by their paths.
+      slowness: How many times as long its steps take as those of a usual machine.
+      slow_motion: The real seconds for one second of the race.
     """
 
     def __init__(self) -> None:
         self._folder = Path(sys.argv[1])
         self.number = int(sys.argv[2])
         order = json.loads((self._folder / "order.json").read_text())
+        self.task = TASKS[order["task"]]
         self.program = order["program"]
         self.settings = order["settings"]
         self.addresses = order["addresses"]
         self.first = dict(np.load(self._folder / "first.npz"))
-        self._step_seconds = order["step_seconds"][self.number]
-        self._rows = np.load(self._folder / "rows.npy", mmap_mode="r")[self.number]
+        self.slowness = order["slowness"][self.number]
+        self.slow_motion = order["slow_motion"]
+        self._step_seconds = STEP_SECONDS * self.slowness * self.slow_motion
+        self._rows = np.load(self._folder / "rows.npy", mmap_mode="r")
         # One line per step. A machine that returns goes on with text that it has not
         # read.
         self._log = (self._folder / f"{self.number}.steps").open("a+", buffering=1)
@@ -48,11 +54,11 @@ class Machine:
 
     def batch(self) -> np.ndarray:
         """Returns the tokens of the present step, `[BATCH, CONTEXT + 1]`."""
-        return self._rows[self._taken].astype(np.int32)
+        return self._rows[self.number, self._taken].astype(np.int32)
 
     def rate(self, step: int) -> float:
         """Returns the learning rate of a step of the run."""
-        return self.settings["rate"] * task.rate_share(step, self.settings["steps"])
+        return self.settings["rate"] * rate_share(step, self.settings["steps"])
 
     def wait_for_start(self) -> None:
         """Says that it has compiled and connected, and waits for the others."""
@@ -62,13 +68,13 @@ class Machine:
         while not signal.exists():
             if time.monotonic() > deadline:
                 raise TimeoutError("the other machines have not started")
-            time.sleep(0.02)
+            time.sleep(0.05)
         self._start = float(signal.read_text())
         self._due = max(self._start, time.monotonic()) + self._step_seconds
 
     def seconds(self) -> float:
-        """Returns the time since the start of the heat."""
-        return time.monotonic() - self._start
+        """Returns the seconds of the race since the start of the heat."""
+        return (time.monotonic() - self._start) / self.slow_motion
 
     def pace(self) -> None:
         """Ends the computation of a step at its fixed time."""
@@ -77,12 +83,13 @@ class Machine:
         time.sleep(max(spare, 0))
         self._paced = time.monotonic()
 
-    def resume(self, loss: float) -> None:
+    def resume(self) -> None:
         """Ends and logs a step. The next one makes up for a late computation."""
         waited = time.monotonic() - self._paced
         self._due += waited + self._step_seconds
         self._taken += 1
-        print(self.seconds(), loss, waited, int(self._is_late), file=self._log)
+        line = self.seconds(), waited / self.slow_motion, int(self._is_late)
+        print(*line, file=self._log)
 
     def end(self, params: dict[str, np.ndarray]) -> None:
         """Stops the clock, and hands in the model."""

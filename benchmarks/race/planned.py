@@ -11,9 +11,9 @@ import decentral_jax as dj
 from benchmarks.network import internet
 from benchmarks.network.hosts import started
 from benchmarks.network.namespaces import Hosts
-from benchmarks.race import task
 from benchmarks.race.entrants import Condition
-from benchmarks.race.jax_model import MODEL
+from benchmarks.race.jax_model import model_of
+from benchmarks.race.task import BATCH, CONTEXT, MACHINES, MAIN, STEP_SECONDS, TASKS
 
 HOST = str(Path(__file__).with_name("measuring_host.py"))
 
@@ -21,18 +21,22 @@ HOST = str(Path(__file__).with_name("measuring_host.py"))
 def measure(condition: Condition) -> dict[str, Any]:
     """Returns the arguments of the `Network` that eight hosts measure."""
     with (
-        Hosts(task.MACHINES) as hosts,
+        Hosts(MACHINES) as hosts,
         internet.far_apart(hosts, condition.round_trip_ms),
         started(hosts, sys.executable, HOST) as group,
     ):
         group.ask("measurer")
-        hosts.limit(condition.mbit, condition.queue)
+        hosts.limit(condition.mbit, f"{condition.queue_ms}ms")
         return group.ask("measure")[0]
 
 
 def predict(network: dj.planning.Network, steps: int) -> dict[str, float]:
-    """Returns the seconds to the target by row, given the steps of an all-reduce."""
-    tokens = np.zeros((task.BATCH, task.CONTEXT), np.int32)
-    params = jax.eval_shape(MODEL.init, jax.random.key(0), tokens)["params"]
-    plan = dj.planning.plan(params, network, compute=task.STEP_SECONDS, num_steps=steps)
-    return {row.name: row.seconds for row in plan.to_loss}
+    """Returns the seconds to the target by row, given the steps of an all-reduce.
+
+    They are those of the flat rule, where the plan advises it.
+    """
+    tokens = np.zeros((BATCH, CONTEXT), np.int32)
+    model = model_of(TASKS[MAIN])
+    params = jax.eval_shape(model.init, jax.random.key(0), tokens)["params"]
+    plan = dj.planning.plan(params, network, compute=STEP_SECONDS, num_steps=steps)
+    return {row.name: row.seconds for row in (*plan.to_loss, *plan.flat_to_loss)}

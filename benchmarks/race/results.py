@@ -1,83 +1,134 @@
 """The tables and the picture of the race."""
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import matplotlib.pyplot as plt
 import numpy as np
 
-from benchmarks.race import task
-from benchmarks.race.entrants import CONDITIONS
+from benchmarks.race.entrants import (
+    ALONE,
+    CONDITIONS,
+    ENTRANTS,
+    IN_LOCK_STEP,
+    RIVALS,
+    SLOW_LINKS,
+)
 from benchmarks.race.heat import Outcome
+from benchmarks.race.task import HELD_OUT, MAIN, TASKS
 from experiments import report, styles
 from experiments.text_table import Table
 
-# By the names of a condition and of an entrant, one outcome per seed.
-Outcomes = Mapping[tuple[str, str], list[Outcome]]
 
-ALONE = "one machine"
+class Case(NamedTuple):
+    """The names of what a heat runs."""
+
+    task: str
+    condition: str
+    name: str  # of the entrant
+
+
+# One outcome per seed.
+Outcomes = Mapping[Case, list[Outcome]]
+
 # The rows of the plan that predict entrants. It knows no accumulation of gradients.
 PLANNED = {
-    ("slow", ALONE): ALONE,
-    ("slow", "send_less"): "send_less, ratio 200",
-    ("slow", "sites"): "sites",
+    ("distant", ALONE): ALONE,
     ("fast", "DDP"): "all-reduce",
-    ("fast", "send_less"): "send_less, ratio 200",
-    ("fast", "sites"): "sites",
+    ("fast", "send_less"): "send_less, ratio 30",
+    **{(x, "send_less"): "send_less, ratio 200" for x in SLOW_LINKS},
+    **{(x, "sites"): "sites" for x in (*SLOW_LINKS, "fast")},
+}
+LINK_TITLES = {
+    "distant": "Distant link: round trips count",
+    "narrow": "Narrow link: bytes count",
 }
 
 
-def seconds_to_target(outcomes: list[Outcome]) -> np.ndarray:
+def _found(outcomes: Outcomes, case: Case) -> list[Outcome]:
+    """One machine has no link, so its runs stand for all undisturbed conditions."""
+    is_alone = ENTRANTS[case.name].program == ALONE
+    if is_alone and not CONDITIONS[case.condition].is_disturbed:
+        case = case._replace(condition="distant")
+    return outcomes.get(case, [])
+
+
+def seconds(outcomes: Outcomes, case: Case) -> np.ndarray:
     """Corrects each seed's seconds for the little by which it has missed the target."""
-    return np.array([x.seconds * task.length_factor(x.loss) for x in outcomes])
+    factor = TASKS[case.task].length_factor
+    return np.array([x.seconds * factor(x.loss) for x in _found(outcomes, case)])
 
 
-def worth(seconds: float, scale: Mapping[int, float]) -> str:
+def worth(needed: float, scale: Mapping[int, float]) -> str:
     """Returns how many machines with a perfect network need so many seconds.
 
     Args:
-      seconds: To the target.
+      needed: Seconds to the target.
       scale: The same, by the number of such machines, from 1 on.
     """
     machines, times = np.log([*scale.items()]).T
-    if seconds > scale[1]:
+    if needed > scale[1]:
         return "below 1"
-    return f"{np.exp(np.interp(-np.log(seconds), -times, machines)):.1f}"
+    if needed < scale[max(scale)]:
+        return f"above {max(scale)}"
+    return f"{np.exp(np.interp(-np.log(needed), -times, machines)):.1f}"
 
 
-def _names(outcomes: Outcomes) -> list[str]:
-    return list(dict.fromkeys(name for _, name in outcomes))
+def _names(outcomes: Outcomes, task: str) -> list[str]:
+    return list(dict.fromkeys(case.name for case in outcomes if case.task == task))
+
+
+def _shown_seconds(outcomes: Outcomes, case: Case) -> str:
+    times = seconds(outcomes, case)
+    if case.condition not in SLOW_LINKS:
+        return f"{times.mean():.0f}" if times.size else ""
+    return report.spread(times, 0) if times.size else ""
 
 
 def headline(outcomes: Outcomes, scale: Mapping[int, float]) -> Table:
-    """Tabulates the seconds under all conditions, with bytes and worth."""
+    """Tabulates the seconds of each condition; on slow links, with bytes and worth."""
 
-    def seconds(condition: str, name: str) -> str:
-        # One machine has no link, so its run stands for all undisturbed conditions.
-        found = outcomes.get(("slow" if name == ALONE else condition, name))
-        if not found or (name == ALONE and CONDITIONS[condition].is_disturbed):
-            return ""
-        times = seconds_to_target(found)
-        return report.spread(times, 0) if condition == "slow" else f"{times.mean():.0f}"
-
-    def on_slow_link(name: str) -> tuple[str, str]:
-        if not (found := outcomes.get(("slow", name))):
-            return "", ""
+    def cells(case: Case) -> list[str]:
+        shown = [_shown_seconds(outcomes, case)]
+        if case.condition not in SLOW_LINKS:
+            return shown
+        if not (found := _found(outcomes, case)):
+            return ["", "", ""]
         megabytes = np.mean([x.megabytes for x in found])
-        return f"{megabytes:.0f}", worth(seconds_to_target(found).mean(), scale)
+        return [
+            *shown,
+            f"{megabytes:.0f}",
+            worth(seconds(outcomes, case).mean(), scale),
+        ]
 
     return Table(
-        f"Seconds to a test loss of {task.TARGET}",
-        ("program", "slow link", "MB", "worth", "slow link, disturbed", "fast link"),
+        f"Seconds to a test loss of {TASKS[MAIN].target}",
+        (
+            "program",
+            *(x for link in SLOW_LINKS for x in (f"{link} link", "MB", "worth")),
+            *("fast link", "disturbed"),
+        ),
+        [
+            (name, *(x for each in CONDITIONS for x in cells(Case(MAIN, each, name))))
+            for name in _names(outcomes, MAIN)
+        ],
+    )
+
+
+def held_out(outcomes: Outcomes) -> Table:
+    """Tabulates the seconds on the task that no setting was chosen on."""
+    return Table(
+        f"Seconds to a test loss of {TASKS[HELD_OUT].target} on the second task",
+        ("program", *(f"{link} link" for link in SLOW_LINKS)),
         [
             (
                 name,
-                seconds("slow", name),
-                *on_slow_link(name),
-                seconds("disturbed", name),
-                seconds("fast", name),
+                *(
+                    _shown_seconds(outcomes, Case(HELD_OUT, x, name))
+                    for x in SLOW_LINKS
+                ),
             )
-            for name in _names(outcomes)
+            for name in _names(outcomes, HELD_OUT)
         ],
     )
 
@@ -85,29 +136,25 @@ def headline(outcomes: Outcomes, scale: Mapping[int, float]) -> Table:
 def heats(outcomes: Outcomes, scale: Mapping[int, float]) -> Table:
     """Tabulates what was measured, before any correction."""
     rows = []
-    for (condition, name), found in outcomes.items():
-        steps, losses, seconds, megabytes, clock, late = np.transpose(
-            [x[:6] for x in found]
-        )
+    for case, found in outcomes.items():
+        steps, losses, measured, _, clock, late, slow_motion = np.transpose(found)
         rows.append(
             (
-                condition,
-                name,
+                *case,
                 f"{steps.mean():,.0f}",
                 report.spread(losses, 3),
-                report.spread(seconds, 0),
-                f"{megabytes.mean():.0f}",
-                worth(seconds_to_target(found).mean(), scale),
+                report.spread(measured, 0),
                 f"{clock.mean():,.0f}",
                 f"{late.mean():.0%}",
+                " or ".join(f"{x:g}" for x in np.unique(slow_motion)),
             )
         )
     perfect = ", ".join(f"{x:.0f} s for {n}" for n, x in scale.items())
     return Table(
         "The runs as measured",
         (
-            *("link", "program", "steps", "test loss", "seconds"),
-            *("MB", "worth", "clock", "late steps"),
+            *("task", "link", "program", "steps", "test loss", "seconds"),
+            *("clock", "late steps", "slow motion"),
         ),
         rows,
         [f"Machines with a perfect network need {perfect}."],
@@ -117,41 +164,38 @@ def heats(outcomes: Outcomes, scale: Mapping[int, float]) -> Table:
 def planner(outcomes: Outcomes, plans: Mapping[str, Mapping[str, float]]) -> Table:
     """Tabulates the predicted seconds, by link and row, beside the measured ones."""
     rows = []
-    for (condition, name), row in PLANNED.items():
-        if (condition, name) in outcomes:
-            measured = seconds_to_target(outcomes[condition, name]).mean()
-            predicted = plans[condition][row]
+    for case in outcomes:
+        row = PLANNED.get((case.condition, case.name))
+        if row and case.task == MAIN:
+            measured = seconds(outcomes, case).mean()
+            predicted = plans[case.condition][row]
             cells = f"{predicted:.0f}", f"{measured:.0f}"
-            rows.append((condition, name, *cells, f"{predicted / measured - 1:+.0%}"))
+            rows.append((*case[1:], *cells, f"{predicted / measured - 1:+.0%}"))
     columns = "link", "program", "predicted", "measured", "error"
     return Table("Seconds to the target", columns, rows)
 
 
 def figure(outcomes: Outcomes) -> Any:
-    """Draws the loss against the seconds, on the slow and on the fast link."""
-    drawn = plt.figure(figsize=(10, 4.4), layout="constrained")
-    looks = styles.assign(_names(outcomes))
-    for ax, link in zip(
-        drawn.subplots(1, 2, sharey=True), ("slow", "fast"), strict=True
-    ):
-        for name, look in looks.items():
-            if found := outcomes.get(("slow" if name == ALONE else link, name)):
-                seconds, losses = np.mean([x.curve for x in found], 0).T
-                ax.plot(seconds, losses, color=look.color, lw=1, alpha=0.6)
-                end = seconds_to_target(found).mean(), task.TARGET
-                style = look.matplotlib() | {"markersize": 8, "zorder": 3}
-                ax.plot(*end, label=name, **style)
-        mbit, round_trip_ms, *_ = CONDITIONS[link]
-        ax.set_title(f"{mbit:,g} Mbit/s, round trip {round_trip_ms:g} ms")
-        ax.axhline(task.TARGET, color="0.6", lw=1, ls="--")
-        ax.set(xscale="log", xlabel="seconds", xlim=(20, None), ylim=(1.6, 2.5))
-        ax.set_xticks([x for x in (30, 100, 300, 1000) if x < ax.get_xlim()[1]])
-        ax.xaxis.set_major_formatter("{x:,g}")
-        ax.minorticks_off()
-        ax.spines[["top", "right"]].set_visible(False)
-    first = drawn.axes[0]
-    first.set_ylabel("loss on unseen text")
-    drawn.legend(
-        *first.get_legend_handles_labels(), loc="outside right center", frameon=False
-    )
+    """Draws one bar of seconds per program, on each slow link."""
+    drawn = plt.figure(figsize=(9, 3.1), layout="constrained")
+    axes = drawn.subplots(1, len(SLOW_LINKS), sharex=True, sharey=True)
+    for ax, link in zip(axes, SLOW_LINKS, strict=True):
+        for name in _names(outcomes, MAIN):
+            times = seconds(outcomes, Case(MAIN, link, name))
+            if not times.size:
+                continue
+            program = ENTRANTS[name].program
+            is_ours = program not in (ALONE, *RIVALS)
+            color = styles.COLORS[0][0] if is_ours else "0.75"
+            bar = ax.barh(f"decentral_jax: {name}" if is_ours else name, times.mean())
+            bar[0].set_color(color)
+            label = f"{times.mean():.0f} s" + ", counted" * (program in IN_LOCK_STEP)
+            ax.bar_label(bar, [label], padding=3, weight="bold" if is_ours else None)
+        ax.set_title(LINK_TITLES[link], loc="left", size="medium")
+        ax.margins(x=0.3)
+        ax.tick_params(length=0, labelbottom=False)
+        ax.spines[:].set_visible(False)
+    axes[0].invert_yaxis()
+    title = "Seconds to the same loss, on eight emulated machines (shorter is better)"
+    drawn.suptitle(title, weight="bold")
     return drawn

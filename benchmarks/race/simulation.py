@@ -12,19 +12,20 @@ import numpy as np
 import optax
 
 import decentral_jax as dj
-from benchmarks.race import task
-from benchmarks.race.jax_model import CLIP, MODEL, adamw, send_less
-from experiments.quality import data
-from experiments.quality.tasks import Task, Variant
+from benchmarks.race.entrants import ALONE
+from benchmarks.race.jax_model import CLIP, adamw, model_of, send_less
+from benchmarks.race.task import CONTEXT, MACHINES, MOST_STEPS, Task
+from experiments.quality import data, tasks
 from experiments.quality.training import trainer
+from experiments.training.optimizers import muon
 
 
 @functools.cache
-def texts(dictionary: Path) -> data.Data:
+def texts(task: Task, dictionary: Path) -> data.Data:
     """Returns the text of all machines. A seed's batches are the same in every run."""
     folders = data.Folders(dictionary, dictionary)
-    whole = data.texts(["dictionary"], task.CONTEXT, folders, task.MACHINES)
-    drawn = functools.lru_cache(1)(lambda seed: whole.batches(seed, task.MOST_STEPS))
+    whole = data.texts([task.text], CONTEXT, folders, MACHINES)
+    drawn = functools.lru_cache(1)(lambda seed: whole.batches(seed, MOST_STEPS))
 
     def batches(seed: int, steps: int) -> data.Examples:
         inputs, labels = drawn(seed)
@@ -43,29 +44,32 @@ def _algorithm(
         names = "period", "fragments", "delay", "blend"
         outer = optax.sgd(settings["outer_rate"], settings["momentum"], nesterov=True)
         return dj.diloco(local, outer=outer, **{name: settings[name] for name in names})
-    if "rank" in settings:
+    if settings.get("rank"):
         return dj.powersgd(local, rank=settings["rank"])
     return dj.all_reduce_sgd(local)
 
 
 def simulate(
-    program: str, settings: dict[str, Any], seed: int, dictionary: Path
+    task: Task, program: str, settings: dict[str, Any], seed: int, dictionary: Path
 ) -> float:
     """Returns the test loss of a program whose machines wait for each other."""
-    machines = (
-        1 if program == "one machine" else settings.get("machines", task.MACHINES)
-    )
+    machines = 1 if program == ALONE else settings.get("machines", MACHINES)
     count = settings.get("accumulate", 1)
-    single = texts(dictionary)
+    single = texts(task, dictionary)
 
     def accumulated(seed: int, updates: int) -> data.Examples:
-        shape = task.MACHINES, updates, -1, task.CONTEXT
+        shape = MACHINES, updates, -1, CONTEXT
         inputs, labels = single.batches(seed, count * updates)
         return np.reshape(inputs, shape), np.reshape(labels, shape)
 
+    def optimizer(rate: optax.Schedule) -> optax.GradientTransformation:
+        return muon(rate) if settings.get("muon") else adamw(rate, settings["decay"])
+
     text = single._replace(batches=accumulated)
     updates = settings["steps"] // count
-    described = Task(MODEL, lambda *_: text, adamw, settings["rate"], updates, machines)
-    method = Variant(program, functools.partial(_algorithm, program, settings))
+    described = tasks.Task(
+        model_of(task), lambda *_: text, optimizer, settings["rate"], updates, machines
+    )
+    method = tasks.Variant(program, functools.partial(_algorithm, program, settings))
     outcome, _ = trainer(described, method, text)(settings["rate"], seed)
     return outcome.loss

@@ -1,21 +1,16 @@
 """What every program of the race trains. It imports neither JAX nor PyTorch."""
 
+from typing import NamedTuple
+
 MACHINES = 8
 STEP_SECONDS = 0.1  # to which every step is padded
-TARGET = 1.69  # test loss
 # A heat counts if its loss is this near the target.
 TOLERANCE = 0.02
-# By how much the loss falls there if the steps double: 0.09 for one machine, and up to
-# 0.19 for the other programs.
-FALL_PER_DOUBLING = 0.13
 
-# A transformer with 108,000 parameters, and the sequences of one machine's step.
-WIDTH = 64
-LAYERS = 2
-HEADS = 4
+# The sequences of one machine's step.
 BATCH = 4
 CONTEXT = 32
-MOST_STEPS = 12_000  # for which each machine has text of its own
+MOST_STEPS = 8000  # for which each machine has text of its own
 
 # AdamW, with clipped gradients.
 B2 = 0.99
@@ -24,9 +19,29 @@ LARGEST_NORM = 1.0
 WARMUP = 0.05  # share of the steps, after which the rate falls linearly to 0
 
 
-def length_factor(loss: float) -> float:
-    """Returns how many times as long a schedule must be to end at the target."""
-    return 2 ** ((loss - TARGET) / FALL_PER_DOUBLING)
+class Task(NamedTuple):
+    """A transformer that learns the characters of a text."""
+
+    text: str  # a name of `experiments.quality.data.texts`
+    width: int
+    layers: int
+    heads: int
+    target: float  # test loss
+    fall_per_doubling: float  # of the loss at the target, if the steps double
+
+    def length_factor(self, loss: float) -> float:
+        """Returns how many times as long a schedule must be to end at the target."""
+        return 2 ** ((loss - self.target) / self.fall_per_doubling)
+
+
+MAIN = "dictionary"
+HELD_OUT = "code"
+TASKS = {
+    # 108,000 parameters. The fall is 0.09 for one machine, and up to 0.19 for others.
+    MAIN: Task("dictionary", 64, 2, 4, target=1.69, fall_per_doubling=0.13),
+    # 122,000 parameters. No setting of any program was chosen on this task.
+    HELD_OUT: Task("python", 56, 3, 4, target=1.725, fall_per_doubling=0.13),
+}
 
 
 def rate_share(step: int, steps: int) -> float:

@@ -5,22 +5,22 @@ import torch  # pyright: ignore[reportMissingImports]
 from torch import nn  # pyright: ignore[reportMissingImports]
 from torch.nn import functional  # pyright: ignore[reportMissingImports]
 
-from benchmarks.race import task
+from benchmarks.race.machine import Machine
+from benchmarks.race.task import B2, LARGEST_NORM
 
 
 class Model(nn.Module):
-    """`experiments.training.models.Transformer`, whose result is its loss.
+    """`experiments.training.models.Transformer`, whose result is its loss."""
 
-    Args:
-      first: The parameters in Flax, by their paths.
-    """
-
-    def __init__(self, first: dict[str, np.ndarray]):
+    def __init__(self, machine: Machine):
         super().__init__()
-        self.params = nn.ParameterDict({k: torch.tensor(x) for k, x in first.items()})
+        self.task = machine.task
+        first = {path: torch.tensor(x) for path, x in machine.first.items()}
+        self.params = nn.ParameterDict(first)
 
     def forward(self, tokens: np.ndarray) -> torch.Tensor:
         """Returns the mean cross-entropy of rows of tokens."""
+        task = self.task
         params = dict(self.params.items())
         rows = torch.from_numpy(tokens).long()
 
@@ -35,8 +35,8 @@ class Model(nn.Module):
 
         embedding = params["Embed_0/embedding"]
         x = functional.embedding(rows[:, :-1], embedding) + params["positions"]
-        for k in range(task.LAYERS):
-            heads = dense(4 * k, norm(2 * k, x)).view(*x.shape[:2], 3, task.HEADS, -1)
+        for k in range(task.layers):
+            heads = dense(4 * k, norm(2 * k, x)).view(*x.shape[:2], 3, task.heads, -1)
             query, key, value = heads.permute(2, 0, 3, 1, 4)
             mixed = functional.scaled_dot_product_attention(
                 query, key, value, is_causal=True
@@ -44,7 +44,7 @@ class Model(nn.Module):
             x = x + dense(4 * k + 1, mixed.transpose(1, 2).reshape(x.shape))
             hidden = dense(4 * k + 2, norm(2 * k + 1, x))
             x = x + dense(4 * k + 3, functional.gelu(hidden, approximate="tanh"))
-        logits = norm(2 * task.LAYERS, x) @ embedding.T
+        logits = norm(2 * task.layers, x) @ embedding.T
         return functional.cross_entropy(logits.flatten(0, 1), rows[:, 1:].flatten())
 
     def arrays(self) -> dict[str, np.ndarray]:
@@ -52,12 +52,12 @@ class Model(nn.Module):
         return {path: x.detach().numpy() for path, x in self.params.items()}
 
 
-def adamw(model: Model) -> torch.optim.Optimizer:
+def adamw(model: Model, decay: float) -> torch.optim.Optimizer:
     """Constructs the optimizer, for `update`."""
     return torch.optim.AdamW(
         model.parameters(),
-        betas=(0.9, task.B2),
-        weight_decay=task.WEIGHT_DECAY,
+        betas=(0.9, B2),
+        weight_decay=decay,
         fused=True,
     )
 
@@ -66,6 +66,6 @@ def update(optimizer: torch.optim.Optimizer, rate: float) -> None:
     """Clips the gradients, takes a step, and forgets them."""
     [group] = optimizer.param_groups
     group["lr"] = rate
-    nn.utils.clip_grad_norm_(group["params"], task.LARGEST_NORM, foreach=True)
+    nn.utils.clip_grad_norm_(group["params"], LARGEST_NORM, foreach=True)
     optimizer.step()
     optimizer.zero_grad()

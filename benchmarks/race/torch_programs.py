@@ -2,6 +2,7 @@
 
 # pyright: reportMissingImports=false
 
+import logging
 import os
 import socket
 import time
@@ -31,16 +32,18 @@ def ddp(machine: Machine) -> None:
         len(machine.addresses),
         machine.number,
     )
-    model = Model(machine.first)
-    optimizer = adamw(model)
+    model = Model(machine)
+    optimizer = adamw(model, settings["decay"])
     # The model fits into one bucket, so DDP could not send during the backward pass.
     wrapped = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=25)
     state, exchange = None, default_hooks.allreduce_hook
-    if "rank" in settings:
+    if settings["rank"]:
         exchange = powerSGD_hook.powerSGD_hook
         state = powerSGD_hook.PowerSGDState(
             None, settings["rank"], start_powerSGD_iter=2
         )
+    if settings["half"]:
+        exchange = default_hooks.fp16_compress_wrapper(exchange)
 
     def paced_exchange(state, bucket):
         machine.pace()
@@ -52,13 +55,11 @@ def ddp(machine: Machine) -> None:
     for step in range(0, settings["steps"], count):
         with wrapped.no_sync():
             for _ in range(count - 1):
-                loss = wrapped(machine.batch())
-                (loss / count).backward()
+                (wrapped(machine.batch()) / count).backward()
                 machine.pace()
-                machine.resume(loss.item())
-        loss = wrapped(machine.batch())
-        (loss / count).backward()
-        machine.resume(loss.item())
+                machine.resume()
+        (wrapped(machine.batch()) / count).backward()
+        machine.resume()
         update(optimizer, machine.rate(step))
     machine.end(model.arrays())
     distributed.destroy_process_group()
@@ -71,11 +72,14 @@ def streaming_diloco(machine: Machine) -> None:
     from torchft.local_sgd import DiLoCo
 
     settings = machine.settings
+    patience = PATIENCE * machine.slow_motion
+    # A slow machine takes fewer steps between two exchanges, so that nobody waits.
+    period, delay = (settings[x] // machine.slowness for x in ("period", "delay"))
     # A replica that returns gets the model from a host's name, which they would share.
     name = f"djx{machine.number}"
     socket.gethostname = lambda: name
-    model = Model(machine.first)
-    optimizer = adamw(model)
+    model = Model(machine)
+    optimizer = adamw(model, settings["decay"])
     optimizer.register_step_post_hook(lambda *_: machine.pace())  # before DiLoCo's
     lighthouse_address = f"{machine.addresses[0]}:{PORT}"
     lighthouse = machine.number == 0 and LighthouseServer(
@@ -83,7 +87,7 @@ def streaming_diloco(machine: Machine) -> None:
         min_replicas=len(machine.addresses) // 2 + 1,
         join_timeout_ms=60_000,  # as its command has it, so that a slow one counts
         quorum_tick_ms=10,
-        heartbeat_timeout_ms=int(1000 * PATIENCE),
+        heartbeat_timeout_ms=int(1000 * patience),
     )
 
     def load(state):
@@ -92,7 +96,7 @@ def streaming_diloco(machine: Machine) -> None:
 
     store = distributed.TCPStore(name, 0, is_master=True, wait_for_workers=False)
     manager = Manager(
-        pg=ProcessGroupGloo(timeout=timedelta(seconds=2 * PATIENCE)),
+        pg=ProcessGroupGloo(timeout=timedelta(seconds=2 * patience)),
         load_state_dict=load,
         state_dict=lambda: {
             "model": model.state_dict(),
@@ -125,20 +129,19 @@ def streaming_diloco(machine: Machine) -> None:
         fragments,
         optimizer,
         outer,
-        settings["period"],
+        period,
         use_bucketization=True,
-        fragment_sync_delay=settings["delay"],
+        fragment_sync_delay=delay,
         fragment_update_alpha=settings["blend"],
     )
     stride = settings["period"] // len(fragments)
     machine.wait_for_start()
     with diloco:
         while (first := stride * manager.current_step()) < settings["steps"]:
-            for step in range(first, first + stride):
-                loss = model(machine.batch())
-                loss.backward()
+            for step in range(first, first + stride, machine.slowness):
+                model(machine.batch()).backward()
                 update(optimizer, machine.rate(step))
-                machine.resume(loss.item())
+                machine.resume()
     machine.end(model.arrays())
     time.sleep(1)  # for the others' last commit
     manager.shutdown(wait=False)
@@ -153,14 +156,26 @@ def _fragments(model: Model, count: int) -> list[nn.Module]:
 
 
 def gradient_mail(machine: Machine) -> None:
-    """Trains with GradientMail. Without a common step, the rate follows the clock."""
+    """Trains with GradientMail. Without a common step, the rate follows the clock.
+
+    A *syncer* is a ninth machine beside the bucket, which only merges the changes.
+    """
     import gradientmail as gm
 
+    logging.basicConfig(level=logging.INFO, format="%(relativeCreated)d %(message)s")
     settings = machine.settings
-    model = Model(machine.first)
-    optimizer = adamw(model)
+    role = "learner" if settings["syncer"] else "both"
+    role = "syncer" if machine.number == task.MACHINES else role
+    model = Model(machine)
+    optimizer = adamw(model, settings["decay"])
     alignments = {"overwrite": gm.Overwrite(), "blend": gm.Blend(0.5)}
     alignments |= {"carry": gm.Carry(), "adaptive": gm.Adaptive()}
+    # It then sends updates in place of the model, and stores its state in fewer bits.
+    compressed = {
+        "commit_dtype": settings["dtype"],
+        "residual_dtype": settings["dtype"],
+    }
+    compressed["momentum_dtype"] = "F8_E4M3"
     algorithm = gm.DiLoCo(
         sync_every=settings["period"],
         fragments=settings["fragments"],
@@ -172,6 +187,7 @@ def gradient_mail(machine: Machine) -> None:
         outer_momentum=settings["momentum"],
         merge={"rda": gm.Rda(), "mean": gm.WeightedMean()}[settings["merge"]],
         delta_dtype=settings["dtype"],
+        **(compressed if settings["compress_all"] else {}),
     )
     mailbox = gm.S3Mailbox(
         "runs",
@@ -184,17 +200,16 @@ def gradient_mail(machine: Machine) -> None:
         model,
         algorithm=algorithm,
         mailbox=mailbox,
+        role=role,
         node_id=f"machine-{machine.number}",
-        poll_interval=settings["poll"],
-        lease_every=PATIENCE,
-        lease_timeout=2 * PATIENCE,
+        poll_interval=settings["poll"] * machine.slow_motion,
+        compression="zstd" if settings["compress_all"] else "off",
+        lease_every=PATIENCE * machine.slow_motion,
+        lease_timeout=2 * PATIENCE * machine.slow_motion,
     )
-    loss = torch.zeros(())
 
     def train_step(step: int) -> int:
-        nonlocal loss
-        loss = model(machine.batch())
-        loss.backward()
+        model(machine.batch()).backward()
         update(optimizer, machine.rate(step))
         machine.pace()
         return task.BATCH * task.CONTEXT
@@ -202,7 +217,7 @@ def gradient_mail(machine: Machine) -> None:
     def steps() -> Iterator[int]:
         while (step := int(machine.seconds() / task.STEP_SECONDS)) < settings["steps"]:
             yield step
-            machine.resume(loss.item())
+            machine.resume()
 
     session.join()
     machine.wait_for_start()

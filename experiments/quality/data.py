@@ -1,6 +1,8 @@
 """The data of the tasks: texts that no worker sees twice, and images."""
 
 import functools
+import sys
+import sysconfig
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -34,6 +36,18 @@ class Data(NamedTuple):
     test: Examples
 
 
+def _standard_library() -> bytes:
+    """Returns the source of this Python's own modules."""
+    folder = Path(sysconfig.get_path("stdlib"))
+    return b"".join(
+        path.read_bytes()
+        for name in sorted(sys.stdlib_module_names)
+        for path in sorted(
+            [*folder.glob(f"{name}.py"), *folder.glob(f"{name}/**/*.py")]
+        )
+    )
+
+
 @functools.cache
 def _tokens(folders: Folders, name: str) -> np.ndarray:
     """Reads a text as tokens."""
@@ -45,6 +59,8 @@ def _tokens(folders: Folders, name: str) -> np.ndarray:
                 f"dictionary_dir='{folders.dictionary}' holds no gcide.dict.dz: "
                 "install Debian's package dict-gcide, or pass its folder."
             ) from None
+    elif name == "python":
+        content = _standard_library()
     elif name == "shakespeare":
         _, text = files.read_text(folders.data, "tinyshakespeare", "input.txt")
         content = text.encode()

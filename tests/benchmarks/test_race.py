@@ -1,6 +1,7 @@
 """The race: the pace of a machine, the search for the target, the tables, a heat."""
 
 import argparse
+import collections
 import gzip
 import json
 import os
@@ -9,22 +10,25 @@ import subprocess
 import sys
 from pathlib import Path
 
+import jax
 import numpy as np
 import pytest
 
 from benchmarks.race import __main__ as race
 from benchmarks.race import heat, machine, results, task
 from benchmarks.race.entrants import CONDITIONS, ENTRANTS
+from benchmarks.race.jax_model import model_of
+from benchmarks.race.results import Case
 from benchmarks.race.simulation import simulate
 from experiments.errors import UsageError
 from experiments.quality.training import schedule
 
 SCALE = {1: 800.0, 2: 400.0, 4: 200.0, 8: 100.0}
+MAIN = task.TASKS[task.MAIN]
 
 
-def outcome(seconds, loss=task.TARGET, steps=1000):
-    curve = [[seconds / 2, 2.0], [seconds, loss]]
-    return heat.Outcome(steps, loss, seconds, 30.0, 1.0, 0.01, curve)
+def outcome(seconds, loss=MAIN.target, steps=1000):
+    return heat.Outcome(steps, loss, seconds, 30.0, 1.0, 0.01)
 
 
 class Clock:
@@ -40,8 +44,6 @@ class Clock:
 @pytest.fixture
 def start_machine(tmp_path, monkeypatch):
     """Returns a function that starts a machine, and the clock that it reads."""
-    order = {"program": "", "settings": {}, "addresses": [], "step_seconds": [1.0]}
-    (tmp_path / "order.json").write_text(json.dumps(order))
     (tmp_path / "start").write_text("100.0")
     np.savez(tmp_path / "first.npz")
     np.save(tmp_path / "rows.npy", np.arange(10).reshape(1, 10, 1))
@@ -49,7 +51,10 @@ def start_machine(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["", str(tmp_path), "0"])
     monkeypatch.setattr(machine, "time", clock)
 
-    def start():
+    def start(slowness=10, slow_motion=1):
+        order = {"task": task.MAIN, "program": "", "settings": {}, "addresses": []}
+        order |= {"slowness": [slowness], "slow_motion": slow_motion}
+        (tmp_path / "order.json").write_text(json.dumps(order))
         started.append(machine.Machine())
         started[-1].wait_for_start()
         return started[-1]
@@ -59,17 +64,21 @@ def start_machine(tmp_path, monkeypatch):
         each._log.close()
 
 
-def test_computation_is_padded_and_communication_counts_in_full(start_machine):
+@pytest.mark.parametrize("slow_motion", [1, 3])
+def test_computation_is_padded_and_communication_counts_in_full(
+    start_machine, slow_motion, tmp_path
+):
     start, clock = start_machine
-    one, ends = start(), []
+    one, ends = start(slow_motion=slow_motion), []
     for computes, waits in (0.2, 0.0), (0.3, 5.0), (1.5, 0.0), (0.1, 0.0):
-        clock.sleep(computes)
+        clock.sleep(slow_motion * computes)
         one.pace()
-        clock.sleep(waits)
-        one.resume(0.0)
+        clock.sleep(slow_motion * waits)
+        one.resume()
         ends.append(one.seconds())
     # The last step makes up for the third one, which the cores have delayed.
     assert ends == pytest.approx([1.0, 7.0, 8.5, 9.0])
+    assert np.loadtxt(tmp_path / "0.steps")[:, 1] == pytest.approx([0, 5, 0, 0])
 
 
 def test_a_machine_that_returns_reads_no_text_twice(start_machine):
@@ -80,7 +89,7 @@ def test_a_machine_that_returns_reads_no_text_twice(start_machine):
         for _ in range(2):
             batches.append(one.batch().item())
             one.pace()
-            one.resume(0.0)
+            one.resume()
     assert batches == [0, 1, 2, 3]
 
 
@@ -88,10 +97,9 @@ def test_in_lock_step_a_late_machine_costs_nothing_but_the_exchange_does():
     """In each step, one machine is a second late, and the exchange takes 0.5."""
     ends = 1.6 * np.arange(1, 31)
     waits = np.resize([0.5, 1.5], 30)
-    logs = [np.stack([ends, 0 * ends, x, x < 1], 1) for x in (waits, 2 - waits)]
-    seconds, late, curve = heat.summarize(logs, 50.0, is_in_lock_step=True)
+    logs = [np.stack([ends, x, x < 1], 1) for x in (waits, 2 - waits)]
+    seconds, late = heat.summarize(logs, 50.0, is_in_lock_step=True)
     assert (seconds, late) == pytest.approx((30 * 0.6 + 2, 0.5))
-    assert curve[-1][0] == pytest.approx(18)
     assert heat.summarize(logs, 50.0, is_in_lock_step=False)[0] == 50
 
 
@@ -110,43 +118,98 @@ def test_schedules_end_with_an_exchange(name):
 def test_a_heat_that_misses_the_target_is_repeated_with_another_length(monkeypatch):
     tried = []
 
-    def run(name, condition, seed, steps, options):
+    def run(case, seed, steps, options):
         tried.append(steps)
-        return outcome(steps, task.TARGET - 0.1 * np.log2(steps / 3000), steps)
+        return outcome(steps, MAIN.target - 0.1 * np.log2(steps / 3000), steps)
 
+    case = Case(task.MAIN, "distant", "DDP")
     monkeypatch.setattr(race, "_heat", run)
-    found = race.to_target("DDP", "slow", 0, None)
-    assert abs(found.loss - task.TARGET) <= task.TOLERANCE
+    found = race.to_target(case, 0, None)
+    assert abs(found.loss - MAIN.target) <= task.TOLERANCE
     assert len(tried) > 1
-    assert {steps % ENTRANTS["DDP"].slow["accumulate"] for steps in tried} == {0}
+    assert {steps % ENTRANTS["DDP"].distant["accumulate"] for steps in tried} == {0}
 
     monkeypatch.setattr(race, "_heat", lambda *_: outcome(1.0, loss=3.0))
     with pytest.raises(RuntimeError, match="DDP has missed the target"):
-        race.to_target("DDP", "slow", 0, None)
+        race.to_target(case, 0, None)
+
+
+def test_in_lock_step_further_seeds_are_simulated_at_the_measured_pace(
+    monkeypatch, tmp_path
+):
+    def run(words, env):
+        found = outcome(400.0)
+        if "--simulate" in words:
+            found = outcome(1.0, loss=1.7, steps=1500)
+        return json.dumps(found._asdict())
+
+    monkeypatch.setattr(race.subprocess, "check_output", run)
+    options = argparse.Namespace(
+        slow_motion=1, torch_python="", dictionary_dir="", out=tmp_path
+    )
+    job, sites = (Case(task.MAIN, "narrow", name) for name in ("send_less", "sites"))
+    assert race.to_target(job, 1, options)[:4] == (1500, 1.7, 600, 45)
+    assert race.to_target(job, 0, options) == outcome(400.0)
+    assert race.to_target(sites, 1, options) == outcome(400.0)
+
+
+def test_only_the_first_task_has_several_seeds_and_only_on_the_slow_links():
+    options = argparse.Namespace(
+        tasks=task.TASKS, conditions=CONDITIONS, only=["DDP", "sites"], seeds=3
+    )
+    heats = collections.Counter(case for case, _ in race.heats_of(options))
+    assert {case[:2]: n for case, n in heats.items() if case.name == "sites"} == {
+        (task.MAIN, "distant"): 3,
+        (task.MAIN, "narrow"): 3,
+        (task.MAIN, "fast"): 1,
+        (task.MAIN, "disturbed"): 1,
+        (task.HELD_OUT, "distant"): 1,
+        (task.HELD_OUT, "narrow"): 1,
+    }
+    assert Case(task.HELD_OUT, "distant", "DDP") not in heats
+
+
+def test_on_the_narrow_link_the_model_needs_four_steps_up_and_down():
+    tokens = np.zeros((1, task.CONTEXT), np.int32)
+    params = jax.eval_shape(model_of(MAIN).init, jax.random.key(0), tokens)
+    bits = 2 * 2 * sum(x.size for x in jax.tree.leaves(params))
+    link = CONDITIONS["narrow"]
+    assert bits / (1e6 * link.mbit) / task.STEP_SECONDS == pytest.approx(4, rel=0.02)
+    assert link.round_trip_ms / 1000 < task.STEP_SECONDS / 50
 
 
 def test_the_tables_compare_at_the_same_loss():
-    half_way = task.TARGET + task.FALL_PER_DOUBLING
-    outcomes = {
-        ("slow", "one machine"): [outcome(800)],
-        ("slow", "sites"): [outcome(190), outcome(200), outcome(105, half_way)],
-        ("slow", "DDP"): [outcome(900)],
+    half_way = MAIN.target + MAIN.fall_per_doubling
+    second = task.TASKS[task.HELD_OUT].target
+    of_main = {
+        ("distant", "one machine"): [outcome(800)],
+        ("distant", "sites"): [outcome(190), outcome(200), outcome(105, half_way)],
+        ("distant", "DDP"): [outcome(900)],
+        ("narrow", "sites"): [outcome(141.4)],
         ("disturbed", "sites"): [outcome(250)],
         ("fast", "DDP"): [outcome(141.4)],
     }
+    outcomes = {Case(task.MAIN, *case): found for case, found in of_main.items()}
+    outcomes[Case(task.HELD_OUT, "distant", "one machine")] = [outcome(700, second)]
+    outcomes[Case(task.HELD_OUT, "narrow", "sites")] = [outcome(170, second)]
     assert results.headline(outcomes, SCALE).rows == [
-        ("one machine", "800", "30", "1.0", "", "800"),
-        ("sites", "200 ± 10", "30", "4.0", "250", ""),
-        ("DDP", "900", "30", "below 1", "", "141"),
+        ("one machine", "800", "30", "1.0", "800", "30", "1.0", "800", ""),
+        ("sites", "200 ± 10", "30", "4.0", "141", "30", "5.7", "", "250"),
+        ("DDP", "900", "30", "below 1", "", "", "", "141", ""),
+    ]
+    assert results.held_out(outcomes).rows == [
+        ("one machine", "700", "700"),
+        ("sites", "", "170"),
     ]
     measured = results.heats(outcomes, SCALE).rows
-    assert [row[4] for row in measured[:2]] == ["800", "165 ± 52"]
-    assert measured[-1][6] == "5.7"
-    plans = {"slow": {"one machine": 800, "sites": 250}, "fast": {"all-reduce": 70.7}}
+    assert [row[5] for row in measured[:2]] == ["800", "165 ± 52"]
+    plans = {"distant": {"one machine": 800, "sites": 250}}
+    plans |= {"narrow": {"sites": 141.4}, "fast": {"all-reduce": 70.7}}
     errors = [row[-1] for row in results.planner(outcomes, plans).rows]
-    assert errors == ["+0%", "+25%", "-50%"]
-    figure = results.figure(outcomes)
-    assert [len(ax.lines) for ax in figure.axes] == [7, 5]
+    assert errors == ["+0%", "+25%", "+0%", "-50%"]
+    distant, narrow = results.figure(outcomes).axes
+    assert [bar.get_width() for bar in narrow.patches] == pytest.approx([800, 141.4])
+    assert [x.get_text() for x in distant.texts] == ["800 s", "200 s", "900 s, counted"]
 
 
 def test_a_missing_rival_is_an_error_before_any_heat():
@@ -214,5 +277,6 @@ def test_one_machine_can_be_simulated_although_it_sends_nothing(
 ):
     text = np.random.default_rng(0).choice(list(b"abcdefgh "), 100_000).astype(np.uint8)
     (tmp_path / "gcide.dict.dz").write_bytes(gzip.compress(text.tobytes() * 160, 1))
-    loss = simulate("one machine", {"steps": 40, "rate": 0.003}, 0, tmp_path)
+    settings = ENTRANTS["one machine"].settings_for("distant") | {"steps": 40}
+    loss = simulate(MAIN, "one machine", settings, 0, tmp_path)
     assert loss == pytest.approx(np.log(9), abs=0.3)
