@@ -25,8 +25,11 @@ LOST_SHARES = 0.8, 0.52, 0.18
 # have the mean of their two runs: 200 won, but with one seed, and unlike elsewhere. For
 # 1000, it follows from "language-long", whose loss rose by 44% of one worker's rise.
 MOST_WORTH_OF_EIGHT = {30: 4.0, 200: 4.0, 1000: 3.2}
-# The steps of the runs in which `dj.send_less` was better with the flat rule.
-FEWEST_FLAT_STEPS = 9600
+# With the flat rule, eight machines were worth about so many times as many, in one job
+# and at sites. It was no better with few exchanges, or with 16 and 32 sites.
+FLAT_GAIN_OF_EIGHT = 1.6
+FEWEST_FLAT_EXCHANGES = 50
+MOST_FLAT_WORKERS = 8
 
 # With a perfect network, n machines reach a loss in n ** SCALING times fewer steps than
 # one. From `benchmarks.race`, whose batches are so small that more of them help.
@@ -46,3 +49,8 @@ def of_send_less(workers: int, exchanges: float, ratio: int) -> float:
     """Interpolates between the measurements, for one of the measured ratios."""
     lost = np.interp(math.log(exchanges), np.log(FEW_EXCHANGES), LOST_SHARES)
     return float(workers ** min(1 - lost, math.log(MOST_WORTH_OF_EIGHT[ratio], 8)))
+
+
+def with_flat_rule(workers: int, default: float) -> float:
+    """Returns the worth with the flat rule, given that with the default one."""
+    return min(default * FLAT_GAIN_OF_EIGHT ** math.log(workers, 8), workers)

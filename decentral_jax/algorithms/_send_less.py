@@ -102,7 +102,7 @@ def send_less(
       outer: The outer step. "adaptive" is the one above. "flat" is `dj.flat_exchange`,
         to which the warning above does not apply. For it, pass the optimizer that you
         have tuned on *one* worker, with its weight decay divided by the number of
-        workers. It is for runs of thousands of steps, and not for a short fine-tuning.
+        workers. It is the better rule from about 50 exchanges on.
       axis_name: Name of the JAX axis that runs over the workers, as in `jax.vmap`.
 
     Returns:

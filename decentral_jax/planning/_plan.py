@@ -12,7 +12,6 @@ import jax
 import numpy as np
 import optax
 
-from decentral_jax._core import worth
 from decentral_jax._core.checks import check_int, check_interval
 from decentral_jax._core.wording import counted
 from decentral_jax.algorithms._send_less import period_of_send_less
@@ -55,8 +54,8 @@ INSTEAD = {
     _to_loss.SITES: "Train with dj.sites.Site. For one job, the best call is:",
 }
 FLAT = (
-    "In runs this long, the flat rule reached a lower loss, also at sites. It needs\n"
-    "the learning rate of one machine, and its weight decay divided by the workers:"
+    'The flat rule is outer="flat", in dj.send_less or dj.sites.Site. It needs the\n'
+    "learning rate of one machine, and its weight decay divided by the workers."
 )
 OTHERS = "Other algorithms, which need tuning, and whose loss this plan does not know:"
 
@@ -123,9 +122,12 @@ class Plan(Sequence[PlannedStep]):
         machine" unless more machines are sooner. It is "sites" if these are more than
         10% sooner than `call`.
       doubt: Says why the seconds may be far too low on this network; else it is empty.
-      flat_call: Like `call`, but with `outer="flat"`, if that has reached a lower loss
-        in runs of this length; else it is empty. It needs another `optimizer`: that of
-        one machine, with its weight decay divided by the number of workers.
+      flat_to_loss: The rows of `to_loss` again, with `outer="flat"`, for the ways with
+        which that rule has won our measurements: on similar data, with at most eight
+        workers, and with at least 50 exchanges.
+      flat_call: Like `call`, but out of `flat_to_loss`; it is empty if `call` is at
+        most 10% later. It needs another `optimizer`: that of one machine, with its
+        weight decay divided by the number of workers.
     """
 
     steps: tuple[PlannedStep, ...]
@@ -137,6 +139,7 @@ class Plan(Sequence[PlannedStep]):
     to_loss: tuple[TimeToLoss, ...] = ()
     soonest: str = ""
     doubt: str = ""
+    flat_to_loss: tuple[TimeToLoss, ...] = ()
     flat_call: str = ""
 
     def __getitem__(self, index: Any) -> Any:
@@ -175,10 +178,13 @@ class Plan(Sequence[PlannedStep]):
         for reason, names in names_by_reason.items():
             lines += [f"Left out: {'; '.join(names)}", f"  Reason: {reason}"]
         if self.to_loss:
-            lines += ["", *_to_loss.describe(self.to_loss, self.soonest, width)]
+            rows = self.to_loss, self.flat_to_loss
+            lines += ["", *_to_loss.describe(*rows, self.soonest, width)]
         lines += filter(None, (self.doubt, self.note))
+        if self.flat_to_loss:
+            lines.append(FLAT)
         if self.flat_call:
-            lines += [FLAT, f"  {self.flat_call}"]
+            lines.append(f"With it, the best job is {self.flat_call}")
         if self.soonest in INSTEAD:
             lines.append(INSTEAD[self.soonest])
         if self.call:
@@ -364,26 +370,32 @@ def _advised(
     planned = all_reduce, *suitable(others)
     race = Race(network.num_workers, num_steps)
     by_name = {family.name: family for family in ratios}
+
+    def call_for(row: TimeToLoss, is_flat: bool = False) -> str:
+        shown = round(_to_loss.rounded(row.steps))
+        needed = None if num_steps is None else max(shown, num_steps)
+        return call_of(by_name[row.name].ratio, needed, different_data, is_flat)
+
     to_loss = [race.all_reduce(all_reduce.name, all_reduce.seconds)]
-    advice, flat_calls = [all_reduce], {}
+    advice, jobs = [all_reduce], []
     for row in candidates:
         ratio = by_name[row.name].ratio
         period = period_of_send_less(params, ratio, None, different_data)
-        to_loss.append(race.send_less(row.name, row.seconds, ratio, period))
-        shown = round(_to_loss.rounded(to_loss[-1].steps))
-        needed = None if num_steps is None else max(shown, num_steps)
-        call = call_of(ratio, needed, different_data)
-        advice.append(dataclasses.replace(row, call=call))
-        if (needed or LONG) >= worth.FEWEST_FLAT_STEPS and not different_data:
-            flat_calls[row.name] = call_of(ratio, needed, is_flat=True)
+        jobs.append(race.send_less(row.name, row.seconds, ratio, period))
+        to_loss.append(race.with_default_rule(jobs[-1]))
+        advice.append(dataclasses.replace(row, call=call_for(to_loss[-1])))
     biased = {family.name for family in ratios if not family.is_advised}
     soonest = _soonest([x for x in to_loss if x.name not in biased])
     call = next(row.call for row in advice if row.name == soonest.name)
-    flat_call = flat_calls.get(soonest.name, "")
+    flat_to_loss = [] if different_data else race.with_flat_rule(jobs)
+    flat_job = _soonest([soonest, *flat_to_loss])
+    flat_call = "" if flat_job is soonest else call_for(flat_job, is_flat=True)
     # One machine lacks the others' kinds of data, and sites do not correct for them.
     if not different_data and network.num_workers > 1:
         try:
-            to_loss.append(race.sites(params, network, compute))
+            sites = race.sites(params, network, compute)
+            to_loss.append(race.with_default_rule(sites))
+            flat_to_loss += race.with_flat_rule([sites])
             soonest = _soonest([soonest, to_loss[-1]])
         except (ImportError, *REFUSALS) as error:
             left_out.append((_to_loss.SITES, _reason(error)))
@@ -409,6 +421,7 @@ def _advised(
         to_loss=tuple(to_loss),
         soonest=soonest.name,
         doubt=_doubt(network, all_reduce),
+        flat_to_loss=tuple(flat_to_loss),
         flat_call=flat_call,
     )
 

@@ -17,8 +17,7 @@ FASTEST_STORE = 0.02  # seconds that even a store nearby takes for a request
 
 ASSUMPTIONS = (
     "These times are rough. They assume that a larger batch still helps your model as",
-    "much as ours; if it does not, one machine is sooner than shown. In a run of a few",
-    "thousand steps, send_less was up to a quarter sooner than shown. Sites whose CPUs",
+    "much as ours; if it does not, one machine is sooner than shown. Sites whose CPUs",
     "are busy are later.",
 )
 
@@ -38,6 +37,15 @@ class TimeToLoss(NamedTuple):
     name: str
     steps: float
     seconds: float
+
+
+class Way(NamedTuple):
+    """A way to train that exchanges its model once per period."""
+
+    name: str
+    step_seconds: float
+    period: float
+    worth_at: Callable[[float], float]  # a function of the exchanges of a run
 
 
 class Race(NamedTuple):
@@ -69,14 +77,37 @@ class Race(NamedTuple):
     def all_reduce(self, name: str, step_seconds: float) -> TimeToLoss:
         return self.time(name, step_seconds, lambda _: self.workers)
 
+    def with_default_rule(self, way: Way) -> TimeToLoss:
+        return self.time(
+            way.name, way.step_seconds, lambda steps: way.worth_at(steps / way.period)
+        )
+
+    def with_flat_rule(self, ways: Sequence[Way]) -> list[TimeToLoss]:
+        """Predicts those ways for which the flat rule has been measured to win."""
+        if not 1 < self.workers <= worth.MOST_FLAT_WORKERS:
+            return []
+
+        def predicted(way: Way) -> TimeToLoss:
+            def worth_at(exchanges: float) -> float:
+                return worth.with_flat_rule(self.workers, way.worth_at(exchanges))
+
+            return self.with_default_rule(way._replace(worth_at=worth_at))
+
+        return [
+            row
+            for way, row in zip(ways, map(predicted, ways), strict=True)
+            if self.num_steps is None
+            or row.steps >= worth.FEWEST_FLAT_EXCHANGES * way.period
+        ]
+
     def send_less(
         self, name: str, step_seconds: float, ratio: int, period: float
-    ) -> TimeToLoss:
+    ) -> Way:
         of_run = functools.partial(worth.of_send_less, self.workers, ratio=ratio)
-        return self.time(name, step_seconds, lambda steps: of_run(steps / period))
+        return Way(name, step_seconds, period, of_run)
 
-    def sites(self, params: Any, network: Network, compute: float) -> TimeToLoss:
-        """Predicts sites, whose store is as far away as the typical other worker.
+    def sites(self, params: Any, network: Network, compute: float) -> Way:
+        """Describes sites, whose store is as far away as the typical other worker.
 
         Raises:
           ImportError: If the extra `sites` is not installed.
@@ -93,11 +124,8 @@ class Race(NamedTuple):
             latency=max(round_trip, FASTEST_STORE),
         )
         period = found.period or 1
-        return self.time(
-            SITES,
-            found.round_seconds / period,
-            lambda steps: worth.of_sites(self.workers, steps / period),
-        )
+        of_run = functools.partial(worth.of_sites, self.workers)
+        return Way(SITES, found.round_seconds / period, period, of_run)
 
     def alone(self, compute: float) -> TimeToLoss:
         return self.time(ALONE, compute, lambda _: 1.0)
@@ -108,16 +136,26 @@ def rounded(x: float) -> float:
     return float(f"{x:.3g}")
 
 
-def describe(rows: Sequence[TimeToLoss], soonest: str, width: int) -> list[str]:
+def describe(
+    rows: Sequence[TimeToLoss],
+    flat_rows: Sequence[TimeToLoss],
+    soonest: str,
+    width: int,
+) -> list[str]:
     """Returns the lines of a table, with what it assumes, and what follows from it."""
 
     def number(x: float) -> str:
         return f"{rounded(x):,.{0 if x >= 100 else 3}f}"
 
-    lines = [f"{'to the same loss':<{width}}{'steps':>10}{'seconds':>13}"]
+    def line(name: str, steps: str, seconds: str, flat: str) -> str:
+        cells = f"{name:<{width}}{steps:>10}{seconds:>13}"
+        cells += f"{flat:>18}" * bool(flat_rows)
+        return (cells + "  <- recommended" * (name == soonest)).rstrip()
+
+    flat = {row.name: number(row.seconds) for row in flat_rows}
+    lines = [line("to the same loss", "steps", "seconds", "seconds if flat")]
     lines += [
-        f"{name:<{width}}{number(steps):>10}{number(seconds):>13}"
-        + "  <- recommended" * (name == soonest)
+        line(name, number(steps), number(seconds), flat.get(name, ""))
         for name, steps, seconds in rows
     ]
     return [*lines, *ASSUMPTIONS]

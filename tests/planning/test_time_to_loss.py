@@ -121,16 +121,24 @@ def test_calls_have_the_steps_of_their_rows_and_lower_ratios_no_more(num_steps):
     [
         ({"num_steps": 10_000}, True),
         ({"num_steps": None}, True),
-        ({"num_steps": 200}, False),
+        ({"num_steps": 60}, False),
+        ({"num_steps": 10_000, "workers": 16}, False),
         ({"num_steps": 10_000, "different_data": True}, False),
         ({"num_steps": 10_000, "mbit": 10_000}, False),
     ],
     ids=str,
 )
-def test_the_flat_rule_is_advised_for_long_runs_that_send_less(options, is_advised):
+def test_the_flat_rule_is_advised_where_it_has_won(options, is_advised):
     plan = plan_for(**{"mbit": 100} | options)
-    assert ("flat rule" in str(plan)) == bool(plan.flat_call) == is_advised
-    if is_advised:
-        assert plan.flat_call == plan.call[:-1] + ', outer="flat")'
-        assert plan.flat_call in str(plan)
-        jax.eval_shape(eval(plan.flat_call, {"dj": dj, "optimizer": 0.1}).init, PARAMS)
+    assert ('outer="flat")' in str(plan)) == bool(plan.flat_call) == is_advised
+    default = {row.name: row.seconds for row in plan.to_loss}
+    assert all(row.seconds < default[row.name] for row in plan.flat_to_loss)
+    if not is_advised:
+        return
+    jax.eval_shape(eval(plan.flat_call, {"dj": dj, "optimizer": 0.1}).init, PARAMS)
+    ratio, steps = re.search(r"ratio=(\d+), num_steps=(\w+)", plan.flat_call).groups()
+    rows = {row.name: row for row in plan.flat_to_loss}
+    assert "sites" in rows
+    if options["num_steps"]:
+        row = rows[f"send_less, ratio {ratio}"]
+        assert int(steps) == pytest.approx(row.steps, rel=0.01)
