@@ -1,8 +1,8 @@
 """A first comparison: which loss a slow network allows in a given time.
 
-One machine, an all-reduce, and `dj.send_less` train a small language model for the same
-seconds, each with a schedule that ends there. The training is real, and so are the
-bytes, which are counted in the traced programs. The seconds are those of
+One machine, an all-reduce, and `dj.send_less` with the flat rule train a small language
+model for the same seconds, each with a schedule that ends there. The training is real,
+and so are the bytes, which are counted in the traced programs. The seconds are those of
 `experiments.training.wall_clock`: the time that the same steps take on machines with
 the user's links.
 """
@@ -29,16 +29,16 @@ from experiments.training import loop, models, results, resuming
 
 ALONE = "one machine"
 ALL_REDUCE = "all-reduce SGD"
-STEPS = 6000  # of `dj.send_less`, whose seconds the others get, too
+STEPS = 2000  # of `dj.send_less`, whose seconds the others get, too
 MOST_STEPS = 8 * STEPS  # of one machine, however slow the network is
 EVALUATIONS = 20
 CONTEXT = 16  # characters of a worker's step
 VOCABULARY = 64
 HIDDEN = 96
 TEST_EXAMPLES = 512
-# With the default options, these factors of the rate give the two baselines about their
-# lowest loss. To check, pass --rates 0.1 0.2 0.4.
-RATE_FACTORS = {ALONE: 0.5, ALL_REDUCE: 3.0}
+# With the default options, this factor of the rate gives the all-reduce about its
+# lowest loss. To check, pass --rates 0.05 0.1 0.2.
+ALL_REDUCE_FACTOR = 6.0
 NOTABLE = 0.01  # smaller differences between losses can be due to the seeds
 
 NEXT = """\
@@ -62,9 +62,9 @@ class Quick(settings.RunOptions):
     """Number of workers, at least 2."""
     seeds: int = 2
     """Number of seeds; each seed sets the initial model and the order of the data."""
-    rates: tuple[float, ...] = (0.2,)
-    """Learning rates to tune over; results show the best rate of each method. One
-    machine takes half of each rate, and the all-reduce three times as much."""
+    rates: tuple[float, ...] = (0.1,)
+    """Learning rates to tune over; results show the best rate of each method. The
+    all-reduce takes six times each rate."""
 
     def check(self) -> None:
         """Raises UsageError if any option is out of range."""
@@ -120,7 +120,8 @@ def entries(options: Quick, setting: loop.Setting) -> dict[str, Entry]:
         return optax.chain(optax.clip_by_global_norm(1.0), tx)
 
     def send_less(rate, ratio):
-        return clipped(dj.send_less(sgd(rate, STEPS), ratio=ratio, num_steps=STEPS))
+        options = {"ratio": ratio, "num_steps": STEPS, "outer": "flat"}
+        return clipped(dj.send_less(sgd(rate, STEPS), **options))
 
     def step_seconds(tx: optax.GradientTransformation) -> float:
         [row] = dj.planning.plan(params, network, compute=compute, algorithms={"": tx})
@@ -135,9 +136,6 @@ def entries(options: Quick, setting: loop.Setting) -> dict[str, Entry]:
         steps = min(STEPS * seconds / seconds_per_step, MOST_STEPS)
         return EVALUATIONS * max(round(steps / EVALUATIONS), 1)
 
-    def rates_of(name: str) -> tuple[float, ...]:
-        return tuple(RATE_FACTORS[name] * rate for rate in setting.rates)
-
     lone_steps = fitting_steps(compute)
     common_steps = fitting_steps(step_seconds(dj.all_reduce_sgd(0.1)))
     return {
@@ -146,12 +144,14 @@ def entries(options: Quick, setting: loop.Setting) -> dict[str, Entry]:
             own_setting={
                 "parts": setting.parts.reshape(1, -1),
                 "iterations": lone_steps,
-                "rates": rates_of(ALONE),
             },
         ),
         ALL_REDUCE: Entry(
             lambda rate: dj.all_reduce_sgd(clipped(sgd(rate, common_steps))),
-            own_setting={"iterations": common_steps, "rates": rates_of(ALL_REDUCE)},
+            own_setting={
+                "iterations": common_steps,
+                "rates": tuple(ALL_REDUCE_FACTOR * rate for rate in setting.rates),
+            },
         ),
         f"send_less (ratio {ratio})": Entry(functools.partial(send_less, ratio=ratio)),
     }

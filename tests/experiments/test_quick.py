@@ -58,7 +58,8 @@ def test_gives_all_the_same_seconds_and_resumes(run, monkeypatch, capsys):
 def test_with_the_defaults_more_machines_help_only_if_they_send_less(run):
     rows = report.read_csv(run("quick", "--seeds", "1") / "quick.csv")
     losses = {row["algorithm"]: float(row["test_loss"]) for row in rows}
-    assert losses[OURS] + 0.05 < losses[quick.ALONE] < losses[quick.ALL_REDUCE] - 0.05
+    ours = losses["send_less (ratio 200)"]
+    assert ours + 0.05 < losses[quick.ALONE] < losses[quick.ALL_REDUCE] - 0.05
 
 
 @pytest.mark.slow
