@@ -219,7 +219,7 @@ def main() -> None:
     heat.check_programs({ENTRANTS[case.name].program for case, _ in heats}, options)
     outcomes = collections.defaultdict(list)
     with concurrent.futures.ThreadPoolExecutor(options.together) as threads:
-        finished = threads.map(lambda one: to_target(*one, options), heats)
+        finished = threads.map(lambda x: to_target(x[0], x[1], options), heats)
         for (case, _), outcome in zip(heats, finished, strict=True):
             outcomes[case].append(outcome)
     if (MAIN, "distant", ALONE) in outcomes:

@@ -88,7 +88,7 @@ ENTRANTS = {
     "GradientMail": Entrant(
         "GradientMail",
         {
-            "steps": 2790,
+            "steps": 2430,
             "rate": 0.006,
             "period": 90,
             "fragments": 1,
@@ -97,13 +97,13 @@ ENTRANTS = {
             "outer_rate": 0.7,
             "momentum": 0.7,
             "merge": "rda",
-            "dtype": "BF16",
-            "compress_all": False,
+            "dtype": "F4",
+            "compress_all": True,
             "poll": 0.5,
-            "syncer": False,
+            "syncer": True,
         },
-        narrow={"steps": 2970, "dtype": "F4", "compress_all": True, "syncer": True},
-        disturbed={"steps": 2970, "quorum": 6},
+        narrow={},
+        disturbed={"steps": 2700, "quorum": 6},
     ),
     "send_less": Entrant(
         "send_less",
