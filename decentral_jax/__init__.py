@@ -1,10 +1,28 @@
 """Decentralized and communication-efficient optimization for JAX.
 
 Write the training step for one worker, name the axis, run it under any map.
-Most programs need only these calls, after `import decentral_jax as dj`:
+On a slow network, keep the optimizer that you have tuned on one machine, divide its
+weight decay by the number of workers, and send 200 times fewer bytes:
 
-- `dj.send_less` wraps an optax optimizer, so that workers send 30 or 200 times fewer
-  bytes than an all-reduce.
+>>> import decentral_jax as dj, optax
+>>> adamw = optax.adamw(3e-3, weight_decay=0.1 / 8)
+>>> tx = dj.send_less(adamw, ratio=200, num_steps=10_000, outer="flat")
+
+Seconds to the same loss, for a small language model on eight emulated machines with a
+round trip of 60 ms. Those of DDP and `send_less` are counted, from padded steps and
+measured exchanges. The README has other links, on which we gain less:
+
+    one machine        ############################################# 536
+    one machine, Muon  ########################### 322
+    DDP                ########################################## 502
+    torchft            ################### 225
+    GradientMail       #################### 242
+    send_less          ########## 116
+    sites              ########## 121
+
+Most programs need only these calls:
+
+- `dj.send_less` wraps an optax optimizer for one job on a slow network.
 - `dj.Workers` runs the step on all workers: on one device, on many, or, after
   `dj.initialize`, on several machines.
 - `dj.sites.Site` lets independent jobs train one model through a bucket or a folder.
