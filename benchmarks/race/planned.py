@@ -16,10 +16,21 @@ from benchmarks.race.jax_model import model_of
 from benchmarks.race.task import BATCH, CONTEXT, MACHINES, MAIN, STEP_SECONDS, TASKS
 
 HOST = str(Path(__file__).with_name("measuring_host.py"))
+# On a slower link, `dj.planning.measure` needs many minutes.
+LEAST_MEASURED_MBIT = 10
 
 
 def measure(condition: Condition) -> dict[str, Any]:
-    """Returns the arguments of the `Network` that eight hosts measure."""
+    """Returns the arguments of the `Network` that eight hosts measure.
+
+    A very slow link has its nominal figures.
+    """
+    if condition.mbit < LEAST_MEASURED_MBIT:
+        return {
+            "bandwidth": condition.mbit * 1e6 / 8,
+            "latency": condition.round_trip_ms / 2000,
+            "num_workers": MACHINES,
+        }
     with (
         Hosts(MACHINES) as hosts,
         internet.far_apart(hosts, condition.round_trip_ms),
