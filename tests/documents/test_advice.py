@@ -11,11 +11,12 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from benchmarks.race.entrants import ENTRANTS
+from benchmarks.race.entrants import ENTRANTS, RIVALS
 from decentral_jax._core import worth
 from decentral_jax.planning._ratios import LOSS_PERCENT
 from experiments.quality.tasks import ALL_REDUCE, RATIOS, TASKS, Method
-from experiments.quality.worth import streaming_job
+from experiments.quality.worth import flat_job, streaming_job
+from experiments.runs.flat import Flat
 from experiments.runs.worth import Worth
 from tests.support.pages import manual, marked, measured_rows
 
@@ -46,7 +47,7 @@ def called(construct):
 
 def of_text(call):
     scope = {"dj": dj, "optax": mock.Mock(), "optimizer": OPTIMIZER, "schedule": 0.1}
-    return called(lambda: eval(call, scope | {"num_steps": 1}))
+    return called(lambda: eval(call, scope | {"num_steps": 1, "adamw": OPTIMIZER}))
 
 
 @pytest.fixture(scope="module")
@@ -57,8 +58,9 @@ def measured():
         for method in methods
         for task in TASKS.values()
     } | {
-        called(lambda ratio=ratio: streaming_job(ratio, 100).make(OPTIMIZER))
-        for ratio in Worth.ratios
+        called(lambda job=job, ratio=ratio: job(ratio, 100).make(OPTIMIZER))
+        for job, run in ((streaming_job, Worth), (flat_job, Flat))
+        for ratio in run.ratios
     }
 
 
@@ -82,6 +84,7 @@ def test_plans_recommend_measured_calls(different_data, measured):
     )
     assert len(plan.advice) == 1 + len(RATIOS)
     assert {of_text(step.call) for step in plan.advice} <= measured
+    assert not plan.flat_call if different_data else of_text(plan.flat_call) in measured
     ratio = 30 if different_data else 1000
     assert ("ratio", ratio) in of_text(plan.call)[1]
     assert str(plan).endswith(f"\ntx = {plan.call}")
@@ -144,15 +147,20 @@ def test_the_guide_names_the_measured_costs():
             assert f"| {' | '.join(cells)} |" in table
 
 
+def seconds_of_the_race(link):
+    column = {"distant": 1, "narrow": 4, "fast": 7}[link]
+    rows = measured_rows("race/headline")
+    return {row[0]: mean_of(row[column]) for row in rows if row[column]}
+
+
 @pytest.mark.quick
-def test_the_guide_names_who_was_sooner():
+@pytest.mark.parametrize("link", ["distant", "narrow"])
+def test_the_guide_names_who_was_sooner(link):
     assert marked("who-was-sooner")
-    rows = {row[0]: row for row in measured_rows("race/headline")}
-    ways = "sites", "send_less", "DDP", "one machine"
-    slow = [mean_of(rows[way][1]) for way in ways]
-    assert slow == sorted(slow)
-    assert slow[-1] < 1.2 * slow[-2]
-    assert min(ways, key=lambda way: mean_of(rows[way][-1])) == "DDP"
+    seconds = seconds_of_the_race(link)
+    assert seconds["send_less"] < seconds["sites"] < 1.2 * seconds["send_less"]
+    assert 3 * seconds["sites"] < seconds["DDP"]
+    assert seconds["one machine"] < 1.2 * seconds["DDP"]
 
 
 def test_the_planner_has_the_measured_worth_of_send_less():
@@ -179,10 +187,18 @@ def test_the_readme_has_the_table_of_the_race():
     assert len(rows) == len(ENTRANTS)
     for _, *cells in rows:
         assert f" | {' | '.join(cells)} |" in page("README.md")
-    seconds = {row[0]: mean_of(row[1]) for row in rows}
-    programs = "send_less", "sites", "DDP", "torchft"
-    speedups = [f"{seconds['one machine'] / seconds[x]:.1f}" for x in programs]
+    speedups = [
+        f"{seconds[other] / seconds['send_less']:.1f}"
+        for seconds in map(seconds_of_the_race, ("distant", "narrow"))
+        for other in ("one machine", min(RIVALS, key=seconds.get))
+    ]
     assert re.findall(r"\d\.\d", marked("headline")) == speedups
+
+
+def test_the_help_has_the_bars_of_the_race():
+    bars = re.findall(r"^    (\S.*?) +(#+) (\d+)$", dj.__doc__, re.M)
+    assert {name: int(x) for name, _, x in bars} == seconds_of_the_race("distant")
+    assert [len(bar) for _, bar, _ in bars] == [round(int(x) / 12) for *_, x in bars]
 
 
 def test_the_examples_of_diagnostics_have_the_measured_costs():
