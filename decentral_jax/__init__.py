@@ -2,7 +2,7 @@
 
 Write the training step for one worker, name the axis, run it under any map.
 On a slow network, keep the optimizer that you have tuned on one machine, divide its
-weight decay by the number of workers, and send 200 times fewer bytes:
+weight decay by the number of workers, and send up to 200 times fewer bytes:
 
 >>> import decentral_jax as dj, optax
 >>> adamw = optax.adamw(3e-3, weight_decay=0.1 / 8)
