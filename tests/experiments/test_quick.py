@@ -11,7 +11,7 @@ from experiments.runs import quick
 from experiments.training import loop, results, resuming
 from tests.support.experiment_files import read_charts
 
-OURS = "send_less (ratio 1000)"
+OURS = "send_less (ratio 200)"
 
 
 def small(monkeypatch):
@@ -58,8 +58,7 @@ def test_gives_all_the_same_seconds_and_resumes(run, monkeypatch, capsys):
 def test_with_the_defaults_more_machines_help_only_if_they_send_less(run):
     rows = report.read_csv(run("quick", "--seeds", "1") / "quick.csv")
     losses = {row["algorithm"]: float(row["test_loss"]) for row in rows}
-    ours = losses["send_less (ratio 200)"]
-    assert ours + 0.05 < losses[quick.ALONE] < losses[quick.ALL_REDUCE] - 0.05
+    assert losses[OURS] + 0.05 < losses[quick.ALONE] < losses[quick.ALL_REDUCE] - 0.05
 
 
 @pytest.mark.slow
@@ -115,7 +114,7 @@ def test_the_sentence_is_true(losses, seconds_of_b, sentence):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("step_ms", "ratio"), [(100, 30), (5, 200), (0.01, 1000)])
+@pytest.mark.parametrize(("step_ms", "ratio"), [(100, 30), (1, 200), (0.01, 1000)])
 def test_the_ratio_suits_the_network(step_ms, ratio):
     options = quick.Quick(step_ms=step_ms)
     entries = quick.entries(options, options.setting())
