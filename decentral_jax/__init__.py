@@ -10,7 +10,8 @@ weight decay by the number of workers, and send up to 200 times fewer bytes:
 
 Seconds to the same loss, for a small language model on eight emulated machines with a
 round trip of 60 ms. Those of DDP and `send_less` are counted, from padded steps and
-measured exchanges. The README has other links, on which we gain less:
+measured exchanges. There is one seed, and our programs have twice the rate of one
+machine. On the README's narrow link, where bytes count, sites only tie with torchft.
 
     one machine        ############################################# 536
     one machine, Muon  ########################### 322

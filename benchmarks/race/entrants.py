@@ -48,7 +48,7 @@ class Entrant(NamedTuple):
 
 
 ALONE = "one machine"
-# What the manual says: the optimizer of one machine, with less weight decay.
+# The optimizer of one machine, with less decay, and twice the rate for fewer steps.
 FLAT = {"outer": "flat", "rate": 0.006, "decay": WEIGHT_DECAY / MACHINES}
 
 ENTRANTS = {
