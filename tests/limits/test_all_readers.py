@@ -72,8 +72,9 @@ BOUNDED = {
     "it opens a folder only to flush it": {
         "sites/_runtime/_folder.py": "os.open",
     },
-    "it reads a file that is installed with scikit-learn": {
+    "they read files that are installed with scikit-learn or Python": {
         "experiments/data/images.py": "np.loadtxt",
+        "experiments/quality/data.py": "path.read_bytes",
     },
     "they read the repository or the kernel, or copy files of a model": {
         "processes/_tpus.py": "(device/x).read_text",
