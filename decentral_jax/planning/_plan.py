@@ -15,6 +15,7 @@ import optax
 from decentral_jax._core.checks import check_int, check_interval
 from decentral_jax._core.wording import counted
 from decentral_jax.algorithms._send_less import period_of_send_less
+from decentral_jax.algorithms._send_less_flat import is_mostly_padding
 from decentral_jax.planning import _to_loss
 from decentral_jax.planning._families import (
     ALL_REDUCE,
@@ -124,7 +125,8 @@ class Plan(Sequence[PlannedStep]):
       doubt: Says why the seconds may be far too low on this network; else it is empty.
       flat_to_loss: The rows of `to_loss` again, with `outer="flat"`, for the ways with
         which that rule has won our measurements: on similar data, with at most eight
-        workers, and with at least 50 exchanges.
+        workers, and with at least 50 exchanges. A job also needs a model that is not
+        tiny.
       flat_call: Like `call`, but out of `flat_to_loss`; it is empty if `call` is at
         most 10% later. It needs another `optimizer`: that of one machine, with its
         weight decay divided by the number of workers.
@@ -382,19 +384,20 @@ def _advised(
         ratio = by_name[row.name].ratio
         period = period_of_send_less(params, ratio, None, different_data)
         jobs.append(race.send_less(row.name, row.seconds, ratio, period))
-        to_loss.append(race.with_default_rule(jobs[-1]))
+        to_loss.append(race.of_way(jobs[-1]))
         advice.append(dataclasses.replace(row, call=call_for(to_loss[-1])))
     biased = {family.name for family in ratios if not family.is_advised}
     soonest = _soonest([x for x in to_loss if x.name not in biased])
     call = next(row.call for row in advice if row.name == soonest.name)
-    flat_to_loss = [] if different_data else race.with_flat_rule(jobs)
+    suits_flat = not (different_data or is_mostly_padding(params, race.workers))
+    flat_to_loss = race.with_flat_rule(jobs) if suits_flat else []
     flat_job = _soonest([soonest, *flat_to_loss])
     flat_call = "" if flat_job is soonest else call_for(flat_job, is_flat=True)
     # One machine lacks the others' kinds of data, and sites do not correct for them.
     if not different_data and network.num_workers > 1:
         try:
             sites = race.sites(params, network, compute)
-            to_loss.append(race.with_default_rule(sites))
+            to_loss.append(race.of_way(sites))
             flat_to_loss += race.with_flat_rule([sites])
             soonest = _soonest([soonest, to_loss[-1]])
         except (ImportError, *REFUSALS) as error:

@@ -77,7 +77,7 @@ class Race(NamedTuple):
     def all_reduce(self, name: str, step_seconds: float) -> TimeToLoss:
         return self.time(name, step_seconds, lambda _: self.workers)
 
-    def with_default_rule(self, way: Way) -> TimeToLoss:
+    def of_way(self, way: Way) -> TimeToLoss:
         return self.time(
             way.name, way.step_seconds, lambda steps: way.worth_at(steps / way.period)
         )
@@ -91,7 +91,7 @@ class Race(NamedTuple):
             def worth_at(exchanges: float) -> float:
                 return worth.with_flat_rule(self.workers, way.worth_at(exchanges))
 
-            return self.with_default_rule(way._replace(worth_at=worth_at))
+            return self.of_way(way._replace(worth_at=worth_at))
 
         return [
             row

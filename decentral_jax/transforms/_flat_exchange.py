@@ -113,15 +113,26 @@ def flat_exchange(
     return checked("flat_exchange", init_fn, update_fn, like="momentum")
 
 
-def exchanged_bytes(params: optax.Params) -> int:
-    """Returns the bytes of all changes of one worker, plus those of their means."""
-    return sum(
-        count * rule.message_bytes(rows, columns, is_mean=is_mean)
-        for count, rows, columns in (
-            x.shape for x in Tiles(jax.tree.leaves(params)).groups
+def exchanged_bytes(params: optax.Params, num_workers: int = 1) -> int:
+    """Returns the bytes of all changes of one worker, plus those of their means.
+
+    For more than one worker, they include the padding of the messages.
+    """
+    tiles = Tiles(jax.tree.leaves(params))
+    if not tiles.groups:
+        return 0
+    mergers = _mergers(tiles, num_workers)
+    return num_workers * sum(
+        mergers.length(
+            [rule.message_bytes(*x.shape[1:], is_mean=is_mean) for x in tiles.groups]
         )
         for is_mean in (False, True)
     )
+
+
+def _mergers(tiles: Tiles, num_workers: int) -> Mergers:
+    counts = [x.shape[0] for x in tiles.groups]
+    return Mergers(counts, [math.prod(x.shape[1:]) for x in tiles.groups], num_workers)
 
 
 def _merge_together(
@@ -129,8 +140,7 @@ def _merge_together(
 ) -> list[rule.Mean]:
     """Sends each tile to the worker that merges it, and the result to all workers."""
     n = axis.size
-    counts = [x.shape[0] for x in tiles.groups]
-    mergers = Mergers(counts, [math.prod(x.shape[1:]) for x in tiles.groups], n)
+    mergers = _mergers(tiles, n)
     encoded = [*map(_to_bytes, changes)]
     own_shares = None if share is None else jnp.full(n, share)
     arrived, shares = axis.all_to_all((mergers.to_all(encoded), own_shares))

@@ -139,13 +139,17 @@ class Mergers:
             idlest = np.argsort(self._counts @ sizes, kind="stable")
             self._counts[idlest[: counts[group] % num_workers], group] += 1
 
+    def length(self, sizes: Sequence[int]) -> int:
+        """Returns the bytes of each message, given those of a tile in each group."""
+        return int(self._ends(sizes).max())
+
     def to_all(self, groups: Sequence[jax.Array]) -> jax.Array:
         """Takes `[count, bytes]` of each group, and returns `[workers, length]`."""
         parts = [
             lax.split(group, counts.tolist())
             for group, counts in zip(groups, self._counts.T, strict=True)
         ]
-        length = self._ends([x.shape[1] for x in groups]).max()
+        length = self.length([x.shape[1] for x in groups])
         messages = [
             jnp.concatenate([x.ravel() for x in own])
             for own in zip(*parts, strict=True)
@@ -171,7 +175,7 @@ class Mergers:
     def from_worker(self, groups: Sequence[jax.Array], worker: jax.Array) -> jax.Array:
         """Takes a worker's `[tiles, bytes]` of each group; returns its message."""
         sizes = [x.shape[1] for x in groups]
-        length, starts = self._ends(sizes).max(), self._starts(sizes, worker)
+        length, starts = self.length(sizes), self._starts(sizes, worker)
         message = jnp.zeros(length + max(x.size for x in groups), jnp.uint8)
         # Each group overwrites the surplus of the one before.
         for number, group in enumerate(groups):

@@ -142,3 +142,12 @@ def test_the_flat_rule_is_advised_where_it_has_won(options, is_advised):
     if options["num_steps"]:
         row = rows[f"send_less, ratio {ratio}"]
         assert int(steps) == pytest.approx(row.steps, rel=0.01)
+
+
+def test_the_flat_rule_is_not_advised_for_a_job_that_would_send_padding():
+    params = jax.ShapeDtypeStruct((128, 256), "float32")  # one tile
+    network = dj.planning.Network(1e5, 0.0, 8)
+    plan = dj.planning.plan(params, network, compute=0.1, optimizer=0.1)
+    assert "send_less" in plan.call
+    assert not plan.flat_call
+    assert [row.name for row in plan.flat_to_loss] == ["sites"]

@@ -121,6 +121,19 @@ def test_send_less_meets_its_ratio_but_for_padding(params, padding):
     assert unpadded <= sent.bytes_per_step <= (1 + padding) * unpadded
 
 
+@pytest.mark.parametrize(
+    ("tiles", "workers", "factor"), [(1, 8, "8.0"), (9, 32, "3.6"), (4, 8, None)]
+)
+def test_send_less_warns_if_it_mostly_sends_padding(tiles, workers, factor, warnings):
+    params = jax.ShapeDtypeStruct((tiles, 32, 32), "float32")
+    tx = dj.send_less(0.1, ratio=30, num_steps=1000, outer="flat")
+    costs = dj.communication_costs(tx, params, axis_sizes={"workers": workers})
+    sent = costs.bytes_per_step * costs.period * workers / (workers - 1)
+    assert sent == pytest.approx(exchanged_bytes(params, workers))
+    assert len(warnings.messages) == bool(factor)
+    assert all(f"up to {factor} times as many" in x for x in warnings.messages)
+
+
 def test_send_less_runs_the_optimizer_as_it_is():
     shape = 2, 256
     start, targets = problem([shape], 4, 12)
