@@ -13,9 +13,11 @@ from collections.abc import Sequence
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import matplotlib.pyplot as plt
 import numpy as np
 import optax
+from flax import linen as nn
 
 import decentral_jax as dj
 from decentral_jax._core.wording import counted
@@ -34,7 +36,7 @@ MOST_STEPS = 8 * STEPS  # of one machine, however slow the network is
 EVALUATIONS = 20
 CONTEXT = 16  # characters of a worker's step
 VOCABULARY = 64
-HIDDEN = 96
+WINDOW = 6  # characters that a prediction reads
 TEST_EXAMPLES = 512
 # With the default options, this factor of the rate gives the all-reduce about its
 # lowest loss. To check, pass --rates 0.05 0.1 0.2.
@@ -46,6 +48,21 @@ Your network: python -m experiments quick --mbit 1000 --latency-ms 0.1 --step-ms
 More algorithms, in minutes: python -m experiments compare
 Your model: dj.planning.plan predicts the time to a loss from its size.
 """
+
+
+class Model(nn.Module):
+    """Predicts each character from the last few.
+
+    Its parameters are eight equal tiles of the flat rule. So it has only one shape to
+    compile, and each of eight workers has a tile to merge.
+    """
+
+    @nn.compact
+    def __call__(self, tokens: jax.Array, train: bool = False) -> jax.Array:
+        """Maps integers `[batch, length]` to logits `[batch, length, VOCABULARY]`."""
+        x = models.windows(nn.Embed(VOCABULARY, VOCABULARY)(tokens), WINDOW)
+        hidden = nn.DenseGeneral(VOCABULARY, (-2, -1), use_bias=False)(jnp.stack(x, -2))
+        return nn.Dense(VOCABULARY, use_bias=False)(nn.relu(hidden))
 
 
 @dataclasses.dataclass
@@ -93,7 +110,7 @@ class Quick(settings.RunOptions):
         return loop.Setting(
             dataset=dataset,
             parts=parts,
-            model=models.WindowMLP(VOCABULARY, hidden=HIDDEN),
+            model=Model(),
             batch_size=1,
             iterations=STEPS,
             evaluations=EVALUATIONS,

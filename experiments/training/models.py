@@ -269,6 +269,12 @@ class Transformer(nn.Module):
         return embed.attend(nn.LayerNorm()(x))
 
 
+def windows(x: jax.Array, size: int) -> list[jax.Array]:
+    """Returns `x[batch, length, width]`, delayed by `size - 1` to 0 positions."""
+    padded = jnp.pad(x, ((0, 0), (size - 1, 0), (0, 0)))
+    return [padded[:, k : k + x.shape[1]] for k in range(size)]
+
+
 class WindowMLP(nn.Module):
     """Predicts each token from the embeddings of the last few, with two dense layers.
 
@@ -287,9 +293,7 @@ class WindowMLP(nn.Module):
     @nn.compact
     def __call__(self, tokens: jax.Array, train: bool = False) -> jax.Array:
         """Maps integers `[batch, length]` to logits `[batch, length, vocabulary]`."""
-        x = nn.Embed(self.vocabulary, self.width)(tokens)
-        padded = jnp.pad(x, ((0, 0), (self.window - 1, 0), (0, 0)))
-        shifted = [padded[:, k : k + x.shape[1]] for k in range(self.window)]
+        shifted = windows(nn.Embed(self.vocabulary, self.width)(tokens), self.window)
         hidden = nn.relu(nn.Dense(self.hidden)(jnp.concatenate(shifted, -1)))
         return nn.Dense(self.vocabulary)(hidden)
 

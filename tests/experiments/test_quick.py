@@ -15,10 +15,9 @@ OURS = "send_less (ratio 200)"
 
 
 def small(monkeypatch):
-    """Trains a few steps of a small model."""
+    """Trains only a few steps."""
     monkeypatch.setattr(quick, "STEPS", 160)
     monkeypatch.setattr(quick, "EVALUATIONS", 2)
-    monkeypatch.setattr(quick, "HIDDEN", 8)
 
 
 @pytest.mark.slow
@@ -32,7 +31,7 @@ def test_gives_all_the_same_seconds_and_resumes(run, monkeypatch, capsys):
     end = {row["algorithm"]: row for row in report.read_csv(out / "quick.csv")}
     alone, usual, ours = (end[name] for name in (quick.ALONE, quick.ALL_REDUCE, OURS))
     # An all-reduce sends 2 * 3 parts of a quarter of the weights, at 1 MB/s.
-    sent = 6 / 4 * 4 * (64 * 16 + 96 * 8 + 8 + 8 * 64 + 64)
+    sent = 6 / 4 * 4 * 8 * 64 * 64
     step = 0.001 + 6 * 0.002 + sent / 1e6
     steps = int(usual["iteration"])
     assert float(usual["megabytes_sent"]) == pytest.approx(steps * sent / 1e6, rel=1e-3)
