@@ -15,10 +15,6 @@ import argparse
 import collections
 import concurrent.futures
 import json
-import os
-import subprocess
-import sys
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -27,108 +23,34 @@ from benchmarks.race.entrants import (
     ALONE,
     CONDITIONS,
     ENTRANTS,
-    IN_LOCK_STEP,
     ON_HELD_OUT,
     PERFECT,
     SLOW_LINKS,
 )
-from benchmarks.race.heat import Outcome
 from benchmarks.race.results import Case
+from benchmarks.race.search import remembered, to_target
 from benchmarks.race.simulation import simulate
 from benchmarks.race.task import (
     HELD_OUT,
     MACHINES,
     MAIN,
-    MOST_STEPS,
     STEP_SECONDS,
     TASKS,
-    TOLERANCE,
     WEIGHT_DECAY,
 )
 from benchmarks.support import command
 from decentral_jax.planning import Network
 from experiments import pages, report
 from experiments.errors import UsageError
-from experiments.training.resuming import Memory
 
 SEEDS = 3
-MOST_ATTEMPTS = 4
-
-
-def _heat(case: Case, seed: int, steps: int, options: argparse.Namespace) -> Outcome:
-    """Runs a heat in a process of its own, unless the race has its outcome."""
-    task, condition, name = case
-    words = [sys.executable, "-m", heat.__name__, name, f"--condition={condition}"]
-    words += [f"--task={task}", f"--seed={seed}", f"--set=steps={steps}"]
-    words += [f"--slow-motion={options.slow_motion}"]
-    words += [f"--torch-python={options.torch_python}"]
-    words += [f"--dictionary-dir={options.dictionary_dir}"]
-    # With it, machines that share the cores need not compile what one has compiled.
-    cache = {
-        "JAX_COMPILATION_CACHE_DIR": str(options.out.absolute() / "compiled"),
-        "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
-    }
-
-    def run() -> dict:
-        return json.loads(subprocess.check_output(words, env=cache | os.environ))
-
-    is_simulated = seed > 0 and ENTRANTS[name].program in IN_LOCK_STEP
-    words += ["--simulate"] * is_simulated
-    settings = ENTRANTS[name].settings_for(condition) | {"steps": steps}
-    where = "simulated" if is_simulated else condition
-    part = f"{task}, {where}, {name}, seed {seed}, {sorted(settings.items())}"
-    stored = _remembered(options, part, run)
-    outcome = Outcome(*(stored[field].tolist() for field in Outcome._fields))
-    if is_simulated:
-        return at_pace_of(to_target(case, 0, options), outcome)
-    return outcome
-
-
-def at_pace_of(measured: Outcome, simulated: Outcome) -> Outcome:
-    """Joins two seeds of a program in lock-step.
-
-    Its pace does not depend on the seed, nor its loss on the network.
-    """
-    factor = simulated.steps / measured.steps
-    return measured._replace(
-        steps=simulated.steps,
-        loss=simulated.loss,
-        seconds=factor * measured.seconds,
-        megabytes=factor * measured.megabytes,
-        clock=factor * measured.clock,
-    )
-
-
-def whole_steps(settings: dict[str, Any]) -> int:
-    """Returns the number of which a program's steps must be a multiple."""
-    return settings.get("accumulate") or settings.get("period", 1)
-
-
-def to_target(case: Case, seed: int, options: argparse.Namespace) -> Outcome:
-    """Returns the first heat that ends near the target."""
-    task = TASKS[case.task]
-    settings = ENTRANTS[case.name].settings_for(case.condition)
-    steps = settings["steps"]
-    unit = whole_steps(settings)
-    for _ in range(MOST_ATTEMPTS):
-        outcome = _heat(case, seed, steps, options)
-        print(f"{', '.join(case)}, seed {seed}: {outcome}", flush=True)
-        if abs(outcome.loss - task.target) <= TOLERANCE:
-            return outcome
-        wanted = min(steps * task.length_factor(outcome.loss), MOST_STEPS)
-        steps = unit * int(wanted / unit)
-    raise RuntimeError(f"{case.name} has missed the target {MOST_ATTEMPTS} times")
-
-
-def _remembered(options: argparse.Namespace, name: str, compute: Callable) -> Any:
-    return Memory(options.out / "heats", resume=True).recall(name, compute)
 
 
 def perfect_seconds(machines: int, options: argparse.Namespace) -> float:
     """Returns the seconds to the target of a simulated, instant all-reduce."""
     task = TASKS[MAIN]
     settings = PERFECT[machines] | {"machines": machines, "decay": WEIGHT_DECAY}
-    stored = _remembered(
+    stored = remembered(
         options,
         f"perfect, {settings}",
         lambda: {"loss": simulate(task, "DDP", settings, 0, options.dictionary_dir)},
@@ -142,7 +64,7 @@ def measured_network(condition: str, options: argparse.Namespace) -> Network:
     def measure() -> dict[str, Any]:
         return {"json": json.dumps(planned.measure(CONDITIONS[condition]))}
 
-    stored = _remembered(options, f"network, {condition}", measure)
+    stored = remembered(options, f"network, {condition}", measure)
     return Network(**json.loads(str(stored["json"])))
 
 

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from benchmarks.race import __main__ as race
-from benchmarks.race import heat, machine, results, task
+from benchmarks.race import heat, machine, results, search, task
 from benchmarks.race.entrants import CONDITIONS, ENTRANTS
 from benchmarks.race.jax_model import model_of
 from benchmarks.race.results import Case
@@ -112,7 +112,7 @@ def test_pytorch_and_jax_have_the_same_schedule(standard_promotion):
 def test_schedules_end_with_an_exchange(name):
     for condition in CONDITIONS:
         settings = ENTRANTS[name].settings_for(condition)
-        assert settings["steps"] % race.whole_steps(settings) == 0
+        assert settings["steps"] % search.whole_steps(settings) == 0
 
 
 def test_a_heat_that_misses_the_target_is_repeated_with_another_length(monkeypatch):
@@ -123,15 +123,15 @@ def test_a_heat_that_misses_the_target_is_repeated_with_another_length(monkeypat
         return outcome(steps, MAIN.target - 0.1 * np.log2(steps / 3000), steps)
 
     case = Case(task.MAIN, "distant", "DDP")
-    monkeypatch.setattr(race, "_heat", run)
-    found = race.to_target(case, 0, None)
+    monkeypatch.setattr(search, "_heat", run)
+    found = search.to_target(case, 0, None)
     assert abs(found.loss - MAIN.target) <= task.TOLERANCE
     assert len(tried) > 1
     assert {steps % ENTRANTS["DDP"].distant["accumulate"] for steps in tried} == {0}
 
-    monkeypatch.setattr(race, "_heat", lambda *_: outcome(1.0, loss=3.0))
+    monkeypatch.setattr(search, "_heat", lambda *_: outcome(1.0, loss=3.0))
     with pytest.raises(RuntimeError, match="DDP has missed the target"):
-        race.to_target(case, 0, None)
+        search.to_target(case, 0, None)
 
 
 def test_in_lock_step_further_seeds_are_simulated_at_the_measured_pace(
@@ -143,14 +143,14 @@ def test_in_lock_step_further_seeds_are_simulated_at_the_measured_pace(
             found = outcome(1.0, loss=1.7, steps=1500)
         return json.dumps(found._asdict())
 
-    monkeypatch.setattr(race.subprocess, "check_output", run)
+    monkeypatch.setattr(search.subprocess, "check_output", run)
     options = argparse.Namespace(
         slow_motion=1, torch_python="", dictionary_dir="", out=tmp_path
     )
     job, sites = (Case(task.MAIN, "narrow", name) for name in ("send_less", "sites"))
-    assert race.to_target(job, 1, options)[:4] == (1500, 1.7, 600, 45)
-    assert race.to_target(job, 0, options) == outcome(400.0)
-    assert race.to_target(sites, 1, options) == outcome(400.0)
+    assert search.to_target(job, 1, options)[:4] == (1500, 1.7, 600, 45)
+    assert search.to_target(job, 0, options) == outcome(400.0)
+    assert search.to_target(sites, 1, options) == outcome(400.0)
 
 
 def test_only_the_first_task_has_several_seeds_and_only_on_the_slow_links():
