@@ -37,6 +37,7 @@ def with_flat_rule(
         return algorithm(params).init(params)
 
     def update_fn(updates, state, params=None, **extra_args):
+        params = require_params(params, "send_less")
         result = algorithm(params).update(updates, state, params, **extra_args)
         _warn_of_padding(params, WorkerAxis.bind(axis_name).size)
         return result
