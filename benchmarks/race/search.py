@@ -8,11 +8,13 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
+
 from benchmarks.race import heat
 from benchmarks.race.entrants import ENTRANTS, IN_LOCK_STEP
 from benchmarks.race.heat import Outcome
 from benchmarks.race.results import Case
-from benchmarks.race.task import MOST_STEPS, TASKS, TOLERANCE
+from benchmarks.race.task import MOST_STEPS, TASKS, TOLERANCE, Task
 from experiments.training.resuming import Memory
 
 MOST_ATTEMPTS = 4
@@ -73,14 +75,23 @@ def to_target(case: Case, seed: int, options: argparse.Namespace) -> Outcome:
     settings = ENTRANTS[case.name].settings_for(case.condition)
     steps = settings["steps"]
     unit = whole_steps(settings)
+    misses: list[Outcome] = []
     for _ in range(MOST_ATTEMPTS):
         outcome = _heat(case, seed, steps, options)
         print(f"{', '.join(case)}, seed {seed}: {outcome}", flush=True)
         if abs(outcome.loss - task.target) <= TOLERANCE:
             return outcome
-        wanted = min(steps * task.length_factor(outcome.loss), MOST_STEPS)
-        steps = unit * int(wanted / unit)
+        misses.append(outcome._replace(steps=steps))
+        steps = unit * int(min(_next_steps(task, misses), MOST_STEPS) / unit)
     raise RuntimeError(f"{case.name} has missed the target {MOST_ATTEMPTS} times")
+
+
+def _next_steps(task: Task, misses: list[Outcome]) -> float:
+    """Interpolates between heats on both sides of the target, or else extrapolates."""
+    losses, steps = np.transpose(sorted((x.loss, x.steps) for x in misses))
+    if losses[0] < task.target < losses[-1]:
+        return float(np.exp(np.interp(task.target, losses, np.log(steps))))
+    return misses[-1].steps * task.length_factor(misses[-1].loss)
 
 
 def remembered(options: argparse.Namespace, name: str, compute: Callable) -> Any:

@@ -115,12 +115,16 @@ def test_schedules_end_with_an_exchange(name):
         assert settings["steps"] % search.whole_steps(settings) == 0
 
 
-def test_a_heat_that_misses_the_target_is_repeated_with_another_length(monkeypatch):
+@pytest.mark.quick
+@pytest.mark.parametrize("fall", [0.1, 0.3])  # per doubling; the task assumes 0.13
+def test_a_heat_that_misses_the_target_is_repeated_with_another_length(
+    fall, monkeypatch
+):
     tried = []
 
     def run(case, seed, steps, options):
         tried.append(steps)
-        return outcome(steps, MAIN.target - 0.1 * np.log2(steps / 3000), steps)
+        return outcome(steps, MAIN.target - fall * np.log2(steps / 3000), steps)
 
     case = Case(task.MAIN, "distant", "DDP")
     monkeypatch.setattr(search, "_heat", run)
