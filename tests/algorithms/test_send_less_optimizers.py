@@ -146,6 +146,7 @@ def test_init_warns_once_and_the_remedy_is_silent(name, caplog):
     assert len(caplog.messages) == 1
 
 
+@pytest.mark.slow
 def test_the_state_of_an_optimizer_gets_the_parameters_as_they_are():
     tx = send_less(optax.chain(DECAY, SGD, AVERAGE))
 

@@ -36,10 +36,11 @@ def costs(tx, params, n):
     return dj.communication_costs(tx, params, axis_sizes={"workers": n})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("n", "ratio", "different_data", "layout"),
     [
-        pytest.param(8, 35, False, "folded_2", marks=quick),
+        (8, 35, False, "folded_2"),
         (2, 35, False, "shard_map"),
         (4, 18, True, "pmap"),
     ],

@@ -32,6 +32,7 @@ def test_round_trip_on_any_layout(tmp_path, devices):
         assert leaf.sharding.is_equivalent_to(other.sharding, leaf.ndim)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("devices", [8, 2, 1])
 def test_what_is_equal_on_all_workers_is_stored_once(tmp_path, devices, monkeypatch):
     monkeypatch.setattr(_arrays, "WORTHWHILE", 1)

@@ -180,6 +180,7 @@ with checkpoints.Checkpoints(sys.argv[1], workers, keep=1) as saved:
 """
 
 
+@pytest.mark.slow
 def test_killed_while_hashing(tmp_path, monkeypatch):
     """With `keep=1`, the next complete checkpoint replaces the unfinished one."""
     monkeypatch.setenv("PYTHONPATH", str(ROOT))

@@ -132,6 +132,7 @@ def test_the_rounding_of_the_mean_is_fed_back(codec, dtype, layout):
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_2"])
 def test_bidirectional(layout):
     """The mean is equal everywhere, and is the mean of what the workers count as sent.

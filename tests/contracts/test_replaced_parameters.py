@@ -136,6 +136,7 @@ def test_a_state_keeps_digits_that_the_parameters_lack(name):
     assert any(np.array_equal(leaf, exact) for leaf in leaves)
 
 
+@pytest.mark.slow
 def test_small_steps_add_up_without_an_average():
     """With `ratio=1`, rounded parameters must never look like replaced ones."""
     run = runner(dj.sgd_ia(1.0, ratio=1), dtype="bfloat16")

@@ -40,6 +40,7 @@ def squared_error(tx):
     return jax.jit(jax.vmap(train, axis_name="workers"))(keys).mean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["choco_sgd", "beer", "compressed_gossip", "compressed_tracking"]
 )

@@ -33,14 +33,9 @@ NEEDS = {"ordered_examples": "grain"}
 
 
 # Ray forks processes, and JAX warns about forks.
+@pytest.mark.slow
 @pytest.mark.filterwarnings(r"ignore:os\.fork:RuntimeWarning")
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=pytest.mark.quick if name == "flax_linen" else ())
-        for name in METRICS
-    ],
-)
+@pytest.mark.parametrize("name", METRICS)
 def test_flax_example_learns(name, standard_promotion):
     if name in NEEDS:
         pytest.importorskip(NEEDS[name])

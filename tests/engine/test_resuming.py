@@ -331,6 +331,7 @@ start_with_state(
 """
 
 
+@pytest.mark.slow
 def test_killed_and_resumed(tmp_path):
     """`kill -9` between checkpoints, or while one is written."""
     command = [sys.executable, "-c", PROGRAM, str(tmp_path), "1000000"]

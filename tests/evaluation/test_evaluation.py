@@ -45,6 +45,7 @@ def train(tx, params, layout, shape=N, head="head"):
     return LAYOUTS[layout](run, shape)(TARGETS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrapper", ["masked", "partition"])
 @pytest.mark.parametrize("name", COMMON)
 def test_frozen_leaves_are_kept_and_change_nothing(name, wrapper):

@@ -167,14 +167,14 @@ def test_a_gather_in_one_hop_is_counted_as_a_gather():
     ("options", "weighted", "hops"),
     [
         pytest.param({}, False, 4, marks=pytest.mark.quick),
-        pytest.param({"streaming": True}, False, 2, marks=pytest.mark.quick),
+        ({"streaming": True}, False, 2),
         ({}, True, 5),
         ({"streaming": True}, True, 2),
         ({"different_data": True}, False, 7),
     ],
     ids=str,
 )
-@pytest.mark.parametrize("count", [pytest.param(8, marks=pytest.mark.quick), 4])
+@pytest.mark.parametrize("count", [8, 4])
 def test_hops_of_send_less(options, weighted, hops, count):
     workers = dj.Workers(N, jax.devices()[:count])
     tx = dj.send_less(0.1, ratio=30, num_steps=100, **options)

@@ -76,6 +76,7 @@ def test_without_scikit_learn_one_line_says_what_to_install(tmp_path):
     assert line.startswith("error: the experiments need the package scikit-learn, ")
 
 
+@pytest.mark.slow
 def test_other_missing_modules_show_a_traceback():
     ended = ran("experiments", setup=BLOCK.format("csv"))
     assert "Traceback" in ended.stderr
@@ -127,6 +128,7 @@ def test_tables_continue_by_the_same_command(monkeypatch, capsys):
     assert capsys.readouterr().err.endswith("\npython -m experiments tables compare\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("out", ["lr[new]", "old[/new]", ":a:", "~/new", "long" * 50])
 def test_results_are_in_the_folder_that_was_passed(monkeypatch, tmp_path, capsys, out):
     def write(options, output):

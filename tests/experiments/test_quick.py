@@ -23,16 +23,16 @@ def small(monkeypatch):
 @pytest.mark.slow
 def test_gives_all_the_same_seconds_and_resumes(run, monkeypatch, capsys):
     small(monkeypatch)
-    arguments = ["quick", "--workers", "4", "--mbit", "8", "--seeds", "1"]
+    arguments = ["quick", "--workers", "4", "--mbit", "80", "--seeds", "1"]
     arguments += ["--latency-ms", "2"]
     out = run(*arguments)
     printed = capsys.readouterr().out
     assert (out / "quick.png").stat().st_size > 10_000
     end = {row["algorithm"]: row for row in report.read_csv(out / "quick.csv")}
     alone, usual, ours = (end[name] for name in (quick.ALONE, quick.ALL_REDUCE, OURS))
-    # An all-reduce sends 2 * 3 parts of a quarter of the weights, at 1 MB/s.
+    # An all-reduce sends 2 * 3 parts of a quarter of the weights, at 10 MB/s.
     sent = 6 / 4 * 4 * 8 * 64 * 64
-    step = 0.001 + 6 * 0.002 + sent / 1e6
+    step = 0.001 + 6 * 0.002 + sent / 1e7
     steps = int(usual["iteration"])
     assert float(usual["megabytes_sent"]) == pytest.approx(steps * sent / 1e6, rel=1e-3)
     assert float(usual["simulated_seconds"]) == pytest.approx(steps * step, rel=1e-3)
@@ -44,7 +44,7 @@ def test_gives_all_the_same_seconds_and_resumes(run, monkeypatch, capsys):
     # The chart begins with the loss.
     (chart,) = read_charts(out / "quick.html")
     assert chart[OURS][-1] == pytest.approx(float(ours["test_loss"]), rel=1e-5)
-    assert "s at 8 Mbit/s, " in printed
+    assert "s at 80 Mbit/s, " in printed
 
     def train(*args):
         raise AssertionError("trained again")

@@ -79,6 +79,7 @@ except KeyboardInterrupt:
 """
 
 
+@pytest.mark.slow
 def test_ctrl_c_arrives_as_such():
     """A program may save its state then, as if it ran alone."""
     with launcher(SAVES) as process:

@@ -249,6 +249,7 @@ def test_the_home_directory_may_be_a_tilde(tmp_path, monkeypatch):
     assert {path.name for path in tmp_path.iterdir()} == {"CSV", "JSONLines", "trace"}
 
 
+@pytest.mark.slow
 def test_rows_survive_a_kill(make_logger):
     kind = "JSONLines" if make_logger.path.suffix == ".jsonl" else "CSV"
     program = f"""

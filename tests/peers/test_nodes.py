@@ -101,6 +101,7 @@ def internet(*kinds, **options):
     return net
 
 
+@pytest.mark.slow
 def test_everybody_hears_who_is_here_with_few_connections():
     net = internet(*["public"] * 40).live(4)
     assert net.is_united()

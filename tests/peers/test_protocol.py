@@ -532,6 +532,7 @@ def test_peers_finish_after_different_numbers_of_steps():
     assert not waits(world, 1, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", [graph_of(dj.topology.ring(5), 0), Pairs()])
 def test_whoever_fails_while_peers_finish_the_others_get_one_model(schedule):
     for victim in range(5):

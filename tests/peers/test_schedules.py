@@ -77,6 +77,7 @@ def test_delays_and_losses_keep_the_mean():
     check_all(check_with_losses, range(60))
 
 
+@pytest.mark.slow
 def test_peers_recover_from_failures():
     check_all(check_with_failures, range(60))
 

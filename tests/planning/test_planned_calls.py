@@ -223,6 +223,7 @@ def test_an_unsuitable_row_is_left_out_with_its_reason(case):
         assert re.search(pattern, str(plan))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "optimizer",
     [PLATEAU, optax.polyak_sgd(), optax.contrib.sophia(0.1), SAM],

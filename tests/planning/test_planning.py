@@ -151,6 +151,7 @@ def test_noise_does_not_make_links_free():
     np.testing.assert_allclose(bandwidth, [[0, 1e4 / 4e-3], [1e4 / 5e-3, 0]])
 
 
+@pytest.mark.slow
 def test_measured_collectives_replace_the_ring():
     """And compression, which only 1-bit DiLoCo pays: 3 times 1 MB in 16 steps."""
     measured = {"all-reduce": (0.5, 1e6), "sign": (0.0, 1e6)}
@@ -208,6 +209,7 @@ def test_short_runs_exchange_often(num_steps):
     assert np.count_nonzero(costs.bytes_sent) >= min(num_steps, 7)
 
 
+@pytest.mark.slow
 def test_tpus_hide_exchanges(monkeypatch):
     """Of 3.85 steps of exchange, two are hidden, because it has two halves."""
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
@@ -222,6 +224,7 @@ def test_tpus_hide_exchanges(monkeypatch):
     assert best.seconds == pytest.approx(compute * (1 + 1.85 / 19))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_steps", "different_data"),
     [(30, False), (10_000, False), (10_000, True)],

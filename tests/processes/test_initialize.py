@@ -72,17 +72,13 @@ except (TimeoutError, ValueError) as error:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks", "numbers", "message"),
     [
         ([0, 2], {}, "TimeoutError process 1 did not connect within 4 seconds"),
         ([2], {}, "TimeoutError process 0 did not answer within 4 seconds"),
-        pytest.param(
-            [0, 1, 2],
-            {2: (3, 1)},
-            "ValueError two processes have the number 1",
-            marks=pytest.mark.quick,  # the others wait for a timeout
-        ),
+        ([0, 1, 2], {2: (3, 1)}, "ValueError two processes have the number 1"),
         (
             [0, 1],
             {1: (4, 1)},

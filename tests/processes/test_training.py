@@ -162,6 +162,7 @@ print("equal")
     assert {"[0] equal", "[1] equal"} <= set(out.splitlines())
 
 
+@pytest.mark.slow
 def test_data_of_each_process(capfd):
     """Each process passes the data of its own workers, also with several levels."""
     text = """

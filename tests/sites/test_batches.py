@@ -55,6 +55,7 @@ def test_the_order_is_random_and_part_of_the_format():
     assert _examples.numbers_in(1, 5, 100, "a").tolist() == [91, 89, 55, 44, 48]
 
 
+@pytest.mark.slow
 def test_unequal_sites_read_every_example_once_and_end_together(tmp_path, capsys):
     def train(i):
         with Site(ZEROS, tmp_path, num_steps=50, quorum=1 + (i == 0)) as site:

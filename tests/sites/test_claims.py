@@ -68,6 +68,7 @@ def test_an_outage_of_the_store_takes_no_share_away(seed, caplog):
     assert "taken its batches" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_site_whose_changes_never_count_swallows_no_data():
     world = StreamingWorld(steps=40, passes=Passes(180, 1, 1))
     world.add("a")

@@ -24,10 +24,11 @@ def run(tmp_path_factory):
     return str(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
-        pytest.param("decentral_jax.sites RUN --export new", marks=pytest.mark.quick),
+        "decentral_jax.sites RUN --export new",
         "decentral_jax.sites RUN --fork new",
         "decentral_jax.sites RUN --plot new.svg",
         "decentral_jax.sites RUN",

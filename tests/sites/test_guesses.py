@@ -230,6 +230,7 @@ class Checked:
         assert self.kernel.shape[1:] == self.bias.shape
 
 
+@pytest.mark.slow
 def test_the_classes_of_a_model_get_nothing_but_arrays(tmp_path):
     model = Checked(jnp.ones((2, 3)), jnp.ones(3))
     both, tx = (model, model), optax.adam(ramp)

@@ -78,6 +78,7 @@ def check_schedule(seed, monkeypatch):
     world.check_kept_models_and_a_fork()
 
 
+@pytest.mark.slow
 def test_one_history_whatever_fails(monkeypatch):
     # In the last one, a part that was averaged early is computed after the right one.
     for seed in *range(30), 4292:

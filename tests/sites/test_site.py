@@ -88,6 +88,7 @@ def assert_equals_workers(model, train):
         np.testing.assert_allclose(model[name], expected[name][0], atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outer", ["adaptive", "average"])
 def test_sites_equal_the_algorithm_in_lock_step(outer, tmp_path, small_files):
     tx = dj.average_parameters(period=PERIOD, exchange=exchange_of(outer))

@@ -146,6 +146,7 @@ def test_the_period_follows_a_link_that_changes():
     assert contributors(world)[-8:] == ["abc"] * 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step_seconds", "share"), [(3.0, 0.6), (30.0, 0.25)])
 def test_a_site_with_slow_steps_counts_and_holds_nobody_up(step_seconds, share):
     """If a step is longer than a period, only some fragments are sent after it."""
@@ -176,6 +177,7 @@ def test_a_link_that_cannot_follow_slows_the_others_only_so_far(caplog):
     assert len(set(world.finals)) == 1
 
 
+@pytest.mark.slow
 def test_the_cap_of_one_site_paces_all_and_keeps_the_delay_short():
     free = started("ab", steps=60, link=0.0).run()
     cap = 3600 * free.downloads["a"] / free.now / 5

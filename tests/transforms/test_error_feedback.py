@@ -36,6 +36,7 @@ def train(layout, tx, steps, params, targets, curvatures, evaluate=True):
     return jax.device_get(layout(run)(*stacked, targets, curvatures))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_devices", [8, 2])
 def test_the_shared_model_stays_bitwise_equal(num_devices):
     """1,000 steps of DEF-SGD on one half of the model and of EF-SGD on the other."""

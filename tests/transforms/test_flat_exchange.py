@@ -134,6 +134,7 @@ def test_send_less_warns_if_it_mostly_sends_padding(tiles, workers, factor, warn
     assert all(f"up to {factor} times as many" in x for x in warnings.messages)
 
 
+@pytest.mark.slow
 def test_send_less_runs_the_optimizer_as_it_is():
     shape = 2, 256
     start, targets = problem([shape], 4, 12)

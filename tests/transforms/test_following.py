@@ -85,6 +85,7 @@ def test_send_less_cannot_see_a_decay_of_master_weights_and_says_so(caplog):
     assert "add the decay first" in caplog.text
 
 
+@pytest.mark.slow
 def test_with_the_remedy_workers_stay_together_after_an_exchange():
     def distance(optimizer):
         tx = ALGORITHMS["send_less"](optimizer)

@@ -18,6 +18,7 @@ FOLDER = Path(__file__).parent
 NUMBER = re.compile(r"[-+]?\d+\.?\d*(?:e[-+]?\d+)?")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(p.stem for p in FOLDER.glob("programs/*.py")))
 def test_programs_print_the_same(name, capsys, standard_promotion):
     program = (FOLDER / "programs" / f"{name}.py").read_text()

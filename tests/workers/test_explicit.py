@@ -48,6 +48,7 @@ def trajectory(tx, sizes, explicit):
     return workers.gather((path, mean))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_parts", [False, True], ids=["whole", "sharded"])
 @pytest.mark.parametrize("name", [k for k, x in ALGORITHMS.items() if not x.variant])
 def test_explicit_and_auto_axes_give_the_same_trajectory(name, on_parts):
@@ -83,6 +84,7 @@ def step(model, optimizer, tokens):
     return loss
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("specialize", [False, True])
 def test_a_program_for_explicit_axes_trains_evaluates_and_resumes(
     specialize, tmp_path, standard_promotion

@@ -34,6 +34,7 @@ def conditionals(lowered):
     return lowered.compile().as_text().count(" conditional(")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "num_devices"),
     [

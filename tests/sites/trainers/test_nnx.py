@@ -38,6 +38,7 @@ def train_step(model, optimizer):
     return loss
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outer", ["adaptive", "flat"])
 def test_a_guest_trains_objects_and_saves_also_after_the_end(
     outer, tmp_path, standard_promotion
