@@ -10,16 +10,16 @@ weight decay by the number of workers, and send up to 200 times fewer bytes:
 
 Seconds to the same loss, for a small language model on eight emulated machines with a
 round trip of 60 ms. Those of DDP and `send_less` are counted, from padded steps and
-measured exchanges. There is one seed, and our programs have twice the rate of one
-machine. On the README's narrow link, where bytes count, sites only tie with torchft.
+measured exchanges. All are means of three seeds; our programs have twice the rate of
+one machine. On the README's narrow link, where bytes count, sites tie with torchft.
 
-    one machine        ############################################# 536
-    one machine, Muon  ########################### 322
-    DDP                ########################################## 502
-    torchft            ################### 225
-    GradientMail       #################### 242
-    send_less          ########## 116
-    sites              ########## 121
+    one machine        ############################################# 535
+    one machine, Muon  ########################### 326
+    DDP                ####################################### 468
+    torchft            ################## 218
+    GradientMail       #################### 239
+    send_less          ######### 113
+    sites              ########## 117
 
 Most programs need only these calls:
 
