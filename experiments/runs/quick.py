@@ -38,9 +38,9 @@ CONTEXT = 16  # characters of a worker's step
 VOCABULARY = 64
 WINDOW = 6  # characters that a prediction reads
 TEST_EXAMPLES = 512
-# With the default options, this factor of the rate gives the all-reduce about its
-# lowest loss. To check, pass --rates 0.05 0.1 0.2.
-ALL_REDUCE_FACTOR = 6.0
+# With the default options, these factors of the rate give the two baselines about their
+# lowest loss. To check, pass --rates 0.1 0.2 0.4.
+RATE_FACTORS = {ALONE: 0.5, ALL_REDUCE: 3.0}
 NOTABLE = 0.01  # smaller differences between losses can be due to the seeds
 
 NEXT = """\
@@ -79,9 +79,9 @@ class Quick(settings.RunOptions):
     """Number of workers, at least 2."""
     seeds: int = 2
     """Number of seeds; each seed sets the initial model and the order of the data."""
-    rates: tuple[float, ...] = (0.1,)
-    """Learning rates to tune over; results show the best rate of each method. The
-    all-reduce takes six times each rate."""
+    rates: tuple[float, ...] = (0.2,)
+    """Learning rates to tune over; results show the best rate of each method. One
+    machine takes half of each rate, and the all-reduce three times as much."""
 
     def check(self) -> None:
         """Raises UsageError if any option is out of range."""
@@ -153,6 +153,9 @@ def entries(options: Quick, setting: loop.Setting) -> dict[str, Entry]:
         steps = min(STEPS * seconds / seconds_per_step, MOST_STEPS)
         return EVALUATIONS * max(round(steps / EVALUATIONS), 1)
 
+    def rates_of(name: str) -> tuple[float, ...]:
+        return tuple(RATE_FACTORS[name] * rate for rate in setting.rates)
+
     lone_steps = fitting_steps(compute)
     common_steps = fitting_steps(step_seconds(dj.all_reduce_sgd(0.1)))
     return {
@@ -161,14 +164,12 @@ def entries(options: Quick, setting: loop.Setting) -> dict[str, Entry]:
             own_setting={
                 "parts": setting.parts.reshape(1, -1),
                 "iterations": lone_steps,
+                "rates": rates_of(ALONE),
             },
         ),
         ALL_REDUCE: Entry(
             lambda rate: dj.all_reduce_sgd(clipped(sgd(rate, common_steps))),
-            own_setting={
-                "iterations": common_steps,
-                "rates": tuple(ALL_REDUCE_FACTOR * rate for rate in setting.rates),
-            },
+            own_setting={"iterations": common_steps, "rates": rates_of(ALL_REDUCE)},
         ),
         f"send_less (ratio {ratio})": Entry(functools.partial(send_less, ratio=ratio)),
     }
