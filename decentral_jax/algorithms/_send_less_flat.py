@@ -5,8 +5,8 @@ import numpy as np
 import optax
 
 from decentral_jax import transforms
-from decentral_jax._core.checks import check_trees, require_params, warn_once
-from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._core.checks import check_trees, require_params
+from decentral_jax._exchange.axis import AxisName
 from decentral_jax.algorithms._send_less_period import period_for
 from decentral_jax.transforms._flat_exchange import exchanged_bytes
 from decentral_jax.transforms._local_optimizer import Optimizer
@@ -37,24 +37,6 @@ def with_flat_rule(
         return algorithm(params).init(params)
 
     def update_fn(updates, state, params=None, **extra_args):
-        params = require_params(params, "send_less")
-        result = algorithm(params).update(updates, state, params, **extra_args)
-        _warn_of_padding(params, WorkerAxis.bind(axis_name).size)
-        return result
+        return algorithm(params).update(updates, state, params, **extra_args)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
-
-
-def is_mostly_padding(params: optax.Params, num_workers: int) -> bool:
-    """Returns whether a model has too few tiles to fill half of the messages."""
-    return exchanged_bytes(params, num_workers) > 2 * exchanged_bytes(params)
-
-
-def _warn_of_padding(params: optax.Params, num_workers: int) -> None:
-    if is_mostly_padding(params, num_workers):
-        factor = exchanged_bytes(params, num_workers) / exchanged_bytes(params)
-        warn_once(
-            f'dj.send_less with outer="flat" sends up to {factor:.1f} times as many '
-            f"bytes as its ratio allows, because this model is too small to be divided "
-            f'evenly among {num_workers} workers: leave out outer="flat".'
-        )

@@ -15,7 +15,6 @@ import optax
 from decentral_jax._core.checks import check_int, check_interval
 from decentral_jax._core.wording import counted
 from decentral_jax.algorithms._send_less import period_of_send_less
-from decentral_jax.algorithms._send_less_flat import is_mostly_padding
 from decentral_jax.planning import _to_loss
 from decentral_jax.planning._families import (
     ALL_REDUCE,
@@ -29,6 +28,7 @@ from decentral_jax.planning._network import Network
 from decentral_jax.planning._ratios import EXPLANATION, call_of, measured_families
 from decentral_jax.planning._to_loss import Race, TimeToLoss
 from decentral_jax.traffic import CommunicationCosts, costs_on
+from decentral_jax.transforms._flat_exchange import MOST_PADDING, padding_factor
 
 logger = logging.getLogger(__name__)
 
@@ -389,7 +389,8 @@ def _advised(
     biased = {family.name for family in ratios if not family.is_advised}
     soonest = _soonest([x for x in to_loss if x.name not in biased])
     call = next(row.call for row in advice if row.name == soonest.name)
-    suits_flat = not (different_data or is_mostly_padding(params, race.workers))
+    has_enough_tiles = padding_factor(params, race.workers) <= MOST_PADDING
+    suits_flat = has_enough_tiles and not different_data
     flat_to_loss = race.with_flat_rule(jobs) if suits_flat else []
     flat_job = _soonest([soonest, *flat_to_loss])
     flat_call = "" if flat_job is soonest else call_for(flat_job, is_flat=True)

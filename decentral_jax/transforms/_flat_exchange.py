@@ -9,7 +9,12 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from decentral_jax._core.checks import check_axis_name, check_int, check_period
+from decentral_jax._core.checks import (
+    check_axis_name,
+    check_int,
+    check_period,
+    warn_once,
+)
 from decentral_jax._core.numbers import LARGEST_COUNT, PyTree, wide_zeros, widest
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.inner import sum_over_parts
@@ -19,6 +24,9 @@ from decentral_jax.transforms._checked import checked
 from decentral_jax.transforms._tiles import Mergers, Tiles
 
 __all__ = ["FlatExchangeState", "flat_exchange"]
+
+# If padding multiplies the bytes by more than this, the rule does not suit the model.
+MOST_PADDING = 2
 
 
 class FlatExchangeState(NamedTuple):
@@ -87,6 +95,7 @@ def flat_exchange(
         tiles = Tiles(jax.tree.leaves(params))
         if not tiles.groups:
             return updates, state._replace(steps=steps)
+        _warn_of_padding(params, axis.size)
         common, differences = tiles.cut(params), tiles.cut(updates)
         if worker_share is not None:
             # `average_parameters` has multiplied the change by it, but lengths are not
@@ -128,6 +137,22 @@ def exchanged_bytes(params: optax.Params, num_workers: int = 1) -> int:
         )
         for is_mean in (False, True)
     )
+
+
+def padding_factor(params: optax.Params, num_workers: int) -> float:
+    """Returns how many times as many bytes the messages have as their tiles."""
+    needed = exchanged_bytes(params)
+    return exchanged_bytes(params, num_workers) / needed if needed else 1.0
+
+
+def _warn_of_padding(params: optax.Params, num_workers: int) -> None:
+    factor = padding_factor(params, num_workers)
+    if factor > MOST_PADDING:
+        warn_once(
+            f"the flat rule sends up to {factor:.1f} times as many bytes as it needs, "
+            f"because this model is too small to be divided evenly among {num_workers} "
+            f'workers: use dj.send_less without outer="flat".'
+        )
 
 
 def _mergers(tiles: Tiles, num_workers: int) -> Mergers:

@@ -124,9 +124,18 @@ def test_send_less_meets_its_ratio_but_for_padding(params, padding):
 @pytest.mark.parametrize(
     ("tiles", "workers", "factor"), [(1, 8, "8.0"), (9, 32, "3.6"), (4, 8, None)]
 )
-def test_send_less_warns_if_it_mostly_sends_padding(tiles, workers, factor, warnings):
+@pytest.mark.parametrize(
+    "tx",
+    [
+        dj.send_less(0.1, ratio=30, num_steps=1000, outer="flat"),
+        dj.average_parameters(period=2, exchange=dj.flat_exchange(period=2)),
+    ],
+    ids=["send_less", "flat_exchange"],
+)
+def test_the_rule_warns_if_it_mostly_sends_padding(
+    tx, tiles, workers, factor, warnings
+):
     params = jax.ShapeDtypeStruct((tiles, 32, 32), "float32")
-    tx = dj.send_less(0.1, ratio=30, num_steps=1000, outer="flat")
     costs = dj.communication_costs(tx, params, axis_sizes={"workers": workers})
     sent = costs.bytes_per_step * costs.period * workers / (workers - 1)
     assert sent == pytest.approx(exchanged_bytes(params, workers))
