@@ -81,7 +81,7 @@ def to_target(case: Case, seed: int, options: argparse.Namespace) -> Outcome:
         print(f"{', '.join(case)}, seed {seed}: {outcome}", flush=True)
         if abs(outcome.loss - task.target) <= TOLERANCE:
             return outcome
-        misses.append(outcome._replace(steps=steps))
+        misses.append(outcome)
         steps = unit * int(min(_next_steps(task, misses), MOST_STEPS) / unit)
     raise RuntimeError(f"{case.name} has missed the target {MOST_ATTEMPTS} times")
 

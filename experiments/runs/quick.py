@@ -137,8 +137,8 @@ def entries(options: Quick, setting: loop.Setting) -> dict[str, Entry]:
         return optax.chain(optax.clip_by_global_norm(1.0), tx)
 
     def send_less(rate, ratio):
-        options = {"ratio": ratio, "num_steps": STEPS, "outer": "flat"}
-        return clipped(dj.send_less(sgd(rate, STEPS), **options))
+        local = sgd(rate, STEPS)
+        return clipped(dj.send_less(local, ratio=ratio, num_steps=STEPS, outer="flat"))
 
     def step_seconds(tx: optax.GradientTransformation) -> float:
         [row] = dj.planning.plan(params, network, compute=compute, algorithms={"": tx})
