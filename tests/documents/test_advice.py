@@ -11,7 +11,7 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from benchmarks.race.entrants import ENTRANTS, RIVALS
+from benchmarks.race.entrants import ALONE, ENTRANTS, RIVALS
 from decentral_jax._core import worth
 from decentral_jax.planning._ratios import LOSS_PERCENT
 from experiments.quality.tasks import ALL_REDUCE, RATIOS, TASKS, Method
@@ -193,6 +193,15 @@ def test_the_readme_has_the_table_of_the_race():
         for other in ("one machine", min(RIVALS, key=seconds.get))
     ]
     assert re.findall(r"\d\.\d", marked("headline")) == speedups
+
+
+def test_the_readme_opens_with_the_calls_of_the_race():
+    pattern = r"schedule\(rate=(.*?), steps=(\d+)\), weight_decay=(.*?)\)"
+    shown = [tuple(map(eval, x)) for x in re.findall(pattern, page("README.md"))]
+    alone, job = (ENTRANTS[x].settings_for("distant") for x in (ALONE, "send_less"))
+    assert shown == [(x["rate"], x["steps"], x["decay"]) for x in (alone, job)]
+    options = 'ratio={ratio}, num_steps={steps}, outer="{outer}"'.format(**job)
+    assert f"dj.send_less(adamw, {options})" in page("README.md")
 
 
 def test_the_help_has_the_bars_of_the_race():
