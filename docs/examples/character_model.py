@@ -115,13 +115,15 @@ def is_decayed(params):
 def local_optimizer():
     """Returns the optimizer of each worker; its schedule counts steps."""
     rate = optax.warmup_cosine_decay_schedule(0.0, RATE, STEPS // 10, STEPS, RATE / 10)
-    return optax.adamw(rate, weight_decay=0.1, mask=is_decayed)
+    # The flat rule takes the decay of one machine, divided among the workers.
+    return optax.adamw(rate, weight_decay=0.1 / NUM_WORKERS, mask=is_decayed)
 
 
 def create(workers, vocabulary):
     """Returns the initial model and optimizer of every worker, and the average."""
     # `num_steps` counts steps, not micro-batches. Clipping comes before the algorithm.
-    algorithm = dj.send_less(local_optimizer(), ratio=RATIO, num_steps=STEPS)
+    local = local_optimizer()
+    algorithm = dj.send_less(local, ratio=RATIO, num_steps=STEPS, outer="flat")
     clip = optax.clip_by_global_norm(1.0)
     tx = dj.accumulate(optax.chain(clip, algorithm), ACCUMULATE)
     model = Transformer(vocabulary, nnx.Rngs(0))

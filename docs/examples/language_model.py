@@ -134,12 +134,14 @@ def is_decayed(params):
 def local_optimizer():
     """Returns the optimizer of each worker; its schedule counts steps."""
     rate = optax.warmup_cosine_decay_schedule(0.0, RATE, STEPS // 10, STEPS, RATE / 10)
-    return optax.adamw(rate, weight_decay=0.1, mask=is_decayed)
+    # The flat rule takes the decay of one machine, divided among the workers.
+    return optax.adamw(rate, weight_decay=0.1 / NUM_WORKERS, mask=is_decayed)
 
 
 def create(workers):
     """Returns the initial state and average of every worker, and the algorithm."""
-    algorithm = dj.send_less(local_optimizer(), ratio=RATIO, num_steps=STEPS)
+    local = local_optimizer()
+    algorithm = dj.send_less(local, ratio=RATIO, num_steps=STEPS, outer="flat")
     # The norm is that of the worker's whole gradient. In `sharded`, each device sees
     # its part of the arrays, and exchanges it with the same device of other workers.
     clip = optax.clip_by_global_norm(MAX_NORM)
