@@ -209,6 +209,7 @@ def test_batches_and_steps_must_alternate(tmp_path):
 JOB = """
 import json, sys
 import decentral_jax as dj, jax, numpy as np
+from jax.experimental.multihost_utils import process_allgather
 from jax.sharding import NamedSharding, PartitionSpec as P
 
 dj.initialize()
@@ -221,7 +222,8 @@ with dj.sites.Site(first, sys.argv[1], num_steps=5, poll=0.05) as site:
         params = site.sync(step(params, jax.device_put(batch, split)))
         read += batch.tolist()
     params = site.finish(params)
-print("result", json.dumps([read, site.step, float(params.addressable_data(0)[0, 0])]))
+model = process_allgather(params, tiled=True)
+print("result", json.dumps([read, site.step, model.tolist()]))
 """
 
 
@@ -236,4 +238,7 @@ def test_the_processes_of_a_site_get_the_same_batches(tmp_path):
     first, second = map(json.loads, filter(None, lines))
     assert first == second
     assert (sorted(first[0]), first[1]) == ([*range(32)], 5)
-    assert first[2] == pytest.approx(sum(range(32)), rel=0.02)
+    # Entries may differ, because each fragment has rounds and rounding of its own.
+    np.testing.assert_allclose(first[2], sum(range(32)), rtol=0.02)
+    stored = dj.sites.load(tmp_path / "run", like=np.zeros((8, 32), "f"))
+    np.testing.assert_array_equal(first[2], stored)
