@@ -95,8 +95,6 @@ def trained(method, recipe):
 
 def expected_failure(method, recipe, array):
     """Returns why a rule misses a case, and whether it does so by far."""
-    if (method, recipe, array) == ("streaming sites", "sgd", "adapter_in"):
-        return "the outer step enlarges steps of SGD that a site cannot shorten", True
     if (method, recipe, array) == ("streaming", RECIPES[1], "coefficients"):
         return "it ends at 0.27, a little beyond the tolerance", False
     if "streaming" in method or "flat" in method:
