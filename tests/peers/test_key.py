@@ -105,7 +105,9 @@ def test_strangers_get_nothing_and_disturb_nobody(monkeypatch):
                 stranger.curve_serverkey = server
             stranger.connect(f"tcp://{addresses[0]}")
             for message in ("state", [0, 0, 0, 0, "model"], [2**60]):
-                stranger.send(json.dumps(message).encode())
+                # A socket that has been refused by now would wait forever to send.
+                with contextlib.suppress(zmq.Again):
+                    stranger.send(json.dumps(message).encode(), zmq.NOBLOCK)
             strangers.append(stranger)
         host, port = addresses[0].split(":")
         for data in (b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 100, bytes(100_000)):

@@ -166,9 +166,12 @@ def test_a_peer_that_fails_frees_its_address(tmp_path):
 
 def connected(stack, address, *, as_peer):
     """Returns a socket of ZeroMQ that connects to an address."""
-    client = stack.enter_context(stack.enter_context(zmq.Context()).socket(zmq.DEALER))
-    client.linger = 0
-    client.rcvtimeo = 20_000
+    context = stack.enter_context(zmq.Context())
+    context.linger = 0
+    # Monitors inherit these. A socket that was refused would wait forever.
+    context.rcvtimeo = 20_000
+    context.sndtimeo = 20_000
+    client = stack.enter_context(context.socket(zmq.DEALER))
     if as_peer:
         _key.protect_client(client, _key.key_pair())
     if address:
