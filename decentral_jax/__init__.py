@@ -5,8 +5,9 @@ On a slow network, keep the optimizer that you have tuned on one machine, divide
 weight decay by the number of workers, and send up to 200 times fewer bytes:
 
 >>> import decentral_jax as dj, optax
->>> adamw = optax.adamw(3e-3, weight_decay=0.1 / 8)
->>> tx = dj.send_less(adamw, ratio=200, num_steps=10_000, outer="flat")
+>>> schedule = optax.linear_schedule(0.006, 0.0, 1050)  # our race also had a warm-up
+>>> adamw = optax.adamw(schedule, weight_decay=0.1 / 8)
+>>> tx = dj.send_less(adamw, ratio=200, num_steps=1050, outer="flat")
 
 Seconds to the same loss, for a small language model on eight emulated machines with a
 round trip of 60 ms. Those of DDP and `send_less` are counted, from padded steps and

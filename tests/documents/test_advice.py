@@ -204,6 +204,15 @@ def test_the_readme_opens_with_the_calls_of_the_race():
     assert f"dj.send_less(adamw, {options})" in page("README.md")
 
 
+def test_the_help_opens_with_the_call_of_the_race():
+    job = ENTRANTS["send_less"].settings_for("distant")
+    pattern = r"schedule\((.*?), 0.0, (\d+)\).*?weight_decay=(.*?)\)"
+    (shown,) = re.findall(pattern, dj.__doc__, re.S)
+    assert tuple(map(eval, shown)) == (job["rate"], job["steps"], job["decay"])
+    options = 'ratio={ratio}, num_steps={steps}, outer="{outer}"'.format(**job)
+    assert f"dj.send_less(adamw, {options})" in dj.__doc__
+
+
 def test_the_help_has_the_bars_of_the_race():
     bars = re.findall(r"^    (\S.*?) +(#+) (\d+)$", dj.__doc__, re.M)
     assert {name: int(x) for name, _, x in bars} == seconds_of_the_race("distant")
