@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import numpy as np
 
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._exchange.inner import splitting_axes
@@ -22,6 +23,8 @@ REDUCTIONS = (
 SUMS = ("add", "add_any", "max", "min")
 # Primitives that take arrays out of a message in which they were packed.
 PARTS = ("slice", "split", "dynamic_slice", "gather")
+# Primitives that bring a whole message to other workers.
+MOVES = ("broadcast_in_dim", "reshape", "all_gather", "all_to_all")
 
 
 class _Origin(NamedTuple):
@@ -31,6 +34,7 @@ class _Origin(NamedTuple):
     norms: frozenset[object] = frozenset()  # arrays of the latest norms in it
     is_joint: bool = False  # whether it depends on one norm of several arrays
     is_mixed: bool = False  # or on any scalar of arrays that are split differently
+    joined: tuple["_Origin", ...] = ()  # of a message of bytes, the arrays in it
 
     def may_be_packed(self) -> bool:
         """Returns whether it may hold several arrays; so may a part of a message."""
@@ -50,7 +54,7 @@ class _Origins(Interpreter[_Origin]):
         self._splits = splits
 
     def depends(self, values: Sequence[_Origin]) -> _Origin:
-        arrays, norms, joint, mixed = zip(self.unknown, *values, strict=True)
+        arrays, norms, joint, mixed, _ = zip(self.unknown, *values, strict=True)
         return _Origin(
             frozenset().union(*arrays),
             frozenset().union(*norms),
@@ -84,7 +88,18 @@ class _Origins(Interpreter[_Origin]):
                 value = value._replace(is_mixed=value.is_mixed or len(splits) > 1)
             return [value] * len(results)
 
-        return follow
+        def follow_bytes(values, events):
+            # Arrays whose bytes share a message do not mix. One of them may hold norms
+            # for the diagnostics, on which the others do not depend.
+            if name == "concatenate":
+                joined = tuple(x._replace(joined=()) for x in values)
+                return [self.depends(values)._replace(joined=joined)]
+            if name == "split" and len(values[0].joined) == len(results):
+                return values[0].joined
+            return values if name in MOVES else follow(values, events)
+
+        are_bytes = all(getattr(x.aval, "dtype", None) == np.uint8 for x in results)
+        return follow_bytes if are_bytes else follow
 
 
 def find_joint_norms(

@@ -15,8 +15,11 @@ import decentral_jax as dj
 from decentral_jax import launch
 from decentral_jax._exchange import devices
 from decentral_jax._exchange.axis import WorkerAxis
+from decentral_jax.transforms import _sharded
+from decentral_jax.workers import _tracing
 from tests.support.launched import START, python_command
-from tests.support.layouts import LAYOUTS, batched, primitives
+from tests.support.layouts import LAYOUTS, batched, named, primitives
+from tests.support.registry import ALGORITHMS
 
 N = 8
 SHAPES = (64, 32), (32,), (32,)
@@ -229,6 +232,45 @@ def test_send_less_has_the_bits_of_native_collectives(
     assert np.all(dj.diagnostics(found[1])["residual"] > 0)
     monkeypatch.setattr(devices, "saves_hops", lambda _: False)
     assert_same_bits(found, run())
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(x, marks=[pytest.mark.quick] * (x == "send_less_streaming"))
+        for x in ALGORITHMS
+    ],
+)
+def test_a_shared_message_changes_no_finding_about_a_step(name, monkeypatch):
+    """To an analysis, each array in a message might seem to depend on all others."""
+    algorithm = ALGORITHMS[name]
+    workers = dj.Workers(named(algorithm.shape), inner={"fsdp": 2})
+    split_alike = name in ("clipped_gossip", "ringleader", "step_ahead_whole")
+    specs = [P("fsdp"), P("fsdp"), P("fsdp") if split_alike else P()]
+    # Rows of equal length would share one array, and so one norm.
+    arrays = [np.ones((24, length), "f4") for length in (16, 24, 32)]
+    params = workers.replicate(arrays, specs=specs)
+    findings = []
+
+    def record(module, analysis):
+        def recorded(*args):
+            findings.append(analysis(*args))
+            return findings[-1]
+
+        monkeypatch.setattr(module, analysis.__name__, recorded)
+
+    def findings_about_a_step():
+        findings.clear()
+        tx = dj.sharded(algorithm.make(0.1), specs)
+        workers.spmd(lambda x: tx.update(x, tx.init(x), x)).eval_shape(params)
+        return findings.copy()
+
+    record(_sharded, _sharded.find_joint_norms)
+    record(_tracing, _tracing.check_lockstep)
+    found = findings_about_a_step()
+    assert len(found) >= 2
+    monkeypatch.setattr(devices, "saves_hops", lambda _: False)
+    assert found == findings_about_a_step()
 
 
 @pytest.mark.slow
