@@ -18,8 +18,8 @@ import decentral_jax as dj
 NUM_WORKERS, DEVICES = 4, 1  # devices per worker
 VOCABULARY, WIDTH, HEADS, LAYERS = 128, 128, 4, 4  # ASCII characters
 LENGTH, BATCH, ACCUMULATE = 65, 4, 2  # micro-batches per step
-STEPS, RATE, MAX_NORM, EMA_DECAY = 120, 4e-3, 1.0, 0.9
-RATIO = 30  # times fewer bytes than with an all-reduce
+STEPS, RATE, MAX_NORM, EMA_DECAY = 150, 4e-3, 1.0, 0.9
+RATIO = 30  # times fewer bytes than with an all-reduce; an exchange every third step
 # Activations and gradients of activations are bfloat16, parameters float32.
 # bfloat16 has the range of float32, so the loss needs no scaling.
 DTYPES = {"dtype": jnp.bfloat16, "param_dtype": jnp.float32}
@@ -141,6 +141,7 @@ def local_optimizer():
 def create(workers):
     """Returns the initial state and average of every worker, and the algorithm."""
     local = local_optimizer()
+    # The data are similar, and there are 50 exchanges: enough for the flat rule.
     algorithm = dj.send_less(local, ratio=RATIO, num_steps=STEPS, outer="flat")
     # The norm is that of the worker's whole gradient. In `sharded`, each device sees
     # its part of the arrays, and exchanges it with the same device of other workers.

@@ -48,6 +48,14 @@ def test_a_method_of_your_own_follows_its_rule():
 
 
 @pytest.mark.slow
+def test_language_model_learns_with_two_devices_per_worker(standard_promotion):
+    module = load("language_model")
+    module.DEVICES = 2
+    low, high = METRICS["language_model"]
+    assert low < module.main() <= high
+
+
+@pytest.mark.slow
 def test_language_model_trains_alike_on_one_and_on_eight_devices(
     monkeypatch, capsys, standard_promotion
 ):
