@@ -1,6 +1,5 @@
 """Real processes meet ordinary mishaps, go back, and go on."""
 
-import faulthandler
 import signal
 import subprocess
 import sys
@@ -36,8 +35,6 @@ def assert_all_have(results, sites):
 
 
 def test_the_story(store, capfd, standard_promotion):
-    # Eight processes take minutes on a slow machine, and each has its own time limit.
-    faulthandler.cancel_dump_traceback_later()
     first = story.first_half(store)
     assert_all_have(first["last"], first["sites"])
     assert [bool(site["resets"]) for site in first["sites"]] == [False, True, True]
