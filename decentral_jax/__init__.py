@@ -22,6 +22,10 @@ one machine. On the README's narrow link, where bytes count, sites tie with torc
     send_less          ######### 113
     sites              ########## 117
 
+No rival had Muon: with Muon on both sides, we estimate that torchft's algorithm is a
+little faster than ours on the narrow link. With our weight decay, one machine needs an
+estimated 490 seconds, not 535.
+
 Most programs need only these calls:
 
 - `dj.send_less` wraps an optax optimizer for one job on a slow network.
