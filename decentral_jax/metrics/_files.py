@@ -16,7 +16,6 @@ from decentral_jax._core import bounded_json
 from decentral_jax._core.bounded_json import GIB, MIB, LimitError
 from decentral_jax._core.checks import check_step
 from decentral_jax._core.text_files import as_text, csv_line, decode, read_table
-from decentral_jax._core.wording import printable
 
 logger = logging.getLogger(__package__)
 
@@ -82,6 +81,8 @@ class _RowFile(Logger):
 
     def __init__(self, path: str | os.PathLike, start: int | None = None):
         self._path = Path(path).expanduser()
+        # A link stays, and the program may change its working directory.
+        self._real_path = self._path.resolve()
         # The lowest step that is accepted next.
         self._lowest = first_step(start)
         self._file = None
@@ -110,16 +111,19 @@ class _RowFile(Logger):
                     f"because {error}: correct the file, or pass another path."
                 ) from error
             if kept != content:
-                # Renaming is atomic: a crash loses nothing.
-                partial = self._path.with_name(self._path.name + ".partial")
-                with partial.open("wb") as file:
-                    file.write(kept)
-                    file.flush()
-                    os.fsync(file.fileno())
-                partial.replace(self._path)
-                self._size = len(kept)
+                self._replace_content(kept)
         self._path.parent.mkdir(parents=True, exist_ok=True)
         self._file = self._path.open("a", newline="", encoding="utf-8")
+
+    def _replace_content(self, content: bytes) -> None:
+        # Renaming is atomic: a crash loses nothing.
+        partial = self._real_path.with_name(self._real_path.name + ".partial")
+        with partial.open("wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        partial.replace(self._real_path)
+        self._size = len(content)
 
     def _kept(self, text: str) -> str:
         """Returns only complete rows of steps below `_lowest`, or raises ValueError."""
@@ -132,9 +136,9 @@ class _RowFile(Logger):
         """Writes a row, and hands it to the operating system.
 
         Raises:
-          ValueError: If the step is below that of an earlier row, a metric has the name
-            "step", the file is closed, or it would become too large to be continued; in
-            `CSV`, if a metric is not in the header.
+          ValueError: If the step is below that of an earlier row, a metric with the
+            name "step" has another value, the file is closed, or it would become too
+            large to be continued.
         """
         step = check_step("step", step)
         if step < self._lowest:
@@ -144,8 +148,11 @@ class _RowFile(Logger):
                 "checkpoint as start."
             )
         numbers = floats(metrics)
-        if "step" in numbers:
-            raise ValueError('metrics must not hold the name "step": rename it.')
+        if numbers.pop("step", step) != step:
+            raise ValueError(
+                'metrics must not hold the name "step" with another value than '
+                f"{step}, got {metrics['step']}: rename it, or pass it as the step."
+            )
         self._lowest = step
         if self._file is None:
             return
@@ -224,9 +231,9 @@ class JSONLines(_RowFile):
 class CSV(_RowFile):
     """Writes comma-separated values: a header, and one row per call of `log`.
 
-    In a new file, the first call determines the columns: `step`, and the metrics of
-    that call. If a later call omits one of these metrics, its cell stays empty. If you
-    log a metric that has no column, `log` raises a `ValueError`.
+    The columns are `step`, and the metrics in the order in which they first appear. If
+    a call omits a metric, its cell stays empty. If it brings a new one, the logger
+    writes the file anew, with one more column.
 
     `path` and `start` are as in `JSONLines`. A file that is continued keeps its
     columns. A name that a spreadsheet could read as a formula gets an apostrophe before
@@ -287,42 +294,67 @@ class CSV(_RowFile):
         name = " ".join(name.lstrip("'").split())
         return name.lower() if self._lower_case else name
 
-    def _header(self, names: list[str]) -> str:
-        """Gives each name a column, and returns the first line of a new file."""
-        cells = _header_cells(names)
-        line = csv_line(cells)
-        columns = {cell: i for i, cell in enumerate(cells)}
-        for place, name in enumerate(names):
-            if _column(name, columns) != place:
-                raise ValueError(
-                    f"each metric needs a column of its own, but {name!r} would share "
-                    "one with another metric: rename it, or use JSONLines."
-                )
-        self._width = len(names)
-        self._columns = columns
-        return line
-
     def _row(self, row: dict[str, float]) -> str:
         if not self._width:
-            return self._header(list(map(str, row))) + csv_line(row.values())
+            cells = _header_cells([*map(str, row)])
+            self._columns = _checked_columns(cells, [*map(str, row)])
+            self._width = len(cells)
+            return csv_line(cells) + csv_line(row.values())
         values: dict[int, float] = {}
-        without_column = []
+        new: dict[str, float] = {}
         for key, value in row.items():
             name = str(key)
             place = _column(name, self._columns)
             if place is None:
                 place = self._edited_columns.get(self._edited(name))
-            if place is None or place in values:
-                without_column.append(printable(name))
+            if place in values:
+                raise _shared_column(name)
+            if place is None:
+                new[name] = value
             else:
                 values[place] = value
-        if without_column:
+        known = [values.get(place, "") for place in range(self._width)]
+        if new:
+            self._add_columns([*new])
+        return csv_line([*known, *new.values()])
+
+    def _add_columns(self, names: list[str]) -> None:
+        """Writes the file anew, with empty cells for further metrics."""
+        assert self._file
+        self._file.flush()  # raises if the logger is closed
+        if not self._real_path.is_file():
             raise ValueError(
-                f"metrics must be among the columns of {self._path}, got "
-                f"{', '.join(without_column)}: log all in the first call, or use "
-                "JSONLines."
+                f"{self._path} is not a regular file, so it cannot gain a column for "
+                f"{names[0]!r}: log all metrics in the first call, or use JSONLines."
             )
-        return csv_line(values.get(place, "") for place in range(self._width))
+        text = bounded_json.read_bytes(self._real_path, MAX_FILE_BYTES).decode()
+        header, *rows = csv.reader(io.StringIO(text, newline=""))
+        header += _header_cells(names)
+        columns = _checked_columns(header, names)
+        rows = [row + [""] * (len(header) - len(row)) for row in rows]
+        content = "".join(map(csv_line, [header, *rows])).encode()
+        bounded_json.check_size(len(content), MAX_FILE_BYTES)
+        self._replace_content(content)
+        self._file.close()
+        self._file = self._real_path.open("a", newline="", encoding="utf-8")
+        self._columns = columns
+        self._width = len(header)
+
+
+def _checked_columns(cells: list[str], names: list[str]) -> dict[str, int]:
+    """Returns the places of a header's cells, of which the last are those of names."""
+    columns = {cell: i for i, cell in enumerate(cells)}
+    for place, name in enumerate(names, start=len(cells) - len(names)):
+        if _column(name, columns) != place:
+            raise _shared_column(name)
+    return columns
+
+
+def _shared_column(name: str) -> ValueError:
+    return ValueError(
+        f"each metric needs a column of its own, but {name!r} would share one with "
+        "another metric: rename it, or use JSONLines."
+    )
 
 
 def _header_cells(names: list[str]) -> list[str]:

@@ -275,21 +275,6 @@ def test_json_lines_accept_new_metrics(tmp_path):
     assert rows == [{"step": 1, "loss": 1}, {"step": 1, "accuracy": 0.5}]
 
 
-def test_csv_refuses_new_metrics(tmp_path):
-    path = tmp_path / "metrics.csv"
-    with CSV(path) as logger:
-        logger.log(1, {"loss": 1, "accuracy": 0.5})
-        with pytest.raises(ValueError, match=r"metrics\.csv, got lr, mu: log all"):
-            logger.log(2, {"loss": 1, "lr": 0.1, "mu": 2})
-        logger.log(3, {"accuracy": 0.75})
-    # Also after a resume.
-    with CSV(path, start=3) as logger:
-        with pytest.raises(ValueError, match="got lr: log all"):
-            logger.log(4, {"lr": 1})
-        logger.log(4, {"accuracy": 0.8, "loss": 0.25})
-    assert path.read_text() == "step,loss,accuracy\n1,1.0,0.5\n3,,0.75\n4,0.25,0.8\n"
-
-
 @pytest.mark.quick
 def test_bad_rows(make_logger):
     with make_logger(start=5) as logger:
@@ -309,3 +294,15 @@ def test_bad_rows(make_logger):
     assert rows_of(make_logger.path) == expected([8])
     with pytest.raises(ValueError, match="start must be at least 0"):
         make_logger(start=-1)
+
+
+def test_a_later_metric_gets_a_column_also_through_a_link(tmp_path):
+    path, link = tmp_path / "metrics.csv", tmp_path / "link.csv"
+    link.symlink_to(path)
+    with dj.metrics.CSV(link) as logger:
+        logger.log(1, {"a,b": -1e-9, "c": float("-inf")})
+        logger.log(2, {"=d": 4, "c": 3})
+    with dj.metrics.CSV(link, start=2) as logger:
+        logger.log(3, {"e": 6, "=d": 5})
+    lines = ['step,"a,b",c,\'=d,e', "1,-1e-09,-inf,,", "2,,3.0,4.0,", "3,,,5.0,6.0"]
+    assert path.read_text().splitlines() == lines
