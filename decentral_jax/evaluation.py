@@ -2,8 +2,6 @@
 
 import functools
 import itertools
-import logging
-import operator
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -27,8 +25,6 @@ from decentral_jax._exchange.explicit import keeps_splits
 from decentral_jax.mixing import average
 
 __all__ = ["consensus_distance", "eval_params"]
-
-logger = logging.getLogger(__name__)
 
 
 def eval_params(
@@ -167,25 +163,21 @@ def _schedule_free_model(state: optax.OptState, params: PyTree) -> PyTree:
         ) from error
 
 
-def _hidden_models(
-    state: optax.OptState, params: PyTree, is_masked: bool = False
-) -> Iterator[list[Any]]:
+def _hidden_models(state: optax.OptState, params: PyTree) -> Iterator[list[Any]]:
     """Yields `_of_part` for each state that has a model for evaluation."""
     if _evaluation_of(state) is not None:
-        yield _of_part(state, params, is_masked)
+        yield _of_part(state, params)
         return
-    is_masked = is_masked or isinstance(state, optax.MaskedState)
     for child in _children(state):
-        yield from _hidden_models(child, params, is_masked)
+        yield from _hidden_models(child, params)
 
 
-def _of_part(hidden: PyTree, params: PyTree, is_masked: bool) -> list[Any]:
+def _of_part(hidden: PyTree, params: PyTree) -> list[Any]:
     """Returns the leaves of the model that one state holds.
 
     `optax.masked`, `partition`, and `multi_transform` pass only some leaves to a
-    transformation, and `optax.MaskedNode` in place of the others; `is_masked` says
-    whether one of them wraps the state. The result has one entry per leaf of `params`,
-    which is None if the state does not cover it.
+    transformation, and `optax.MaskedNode` in place of the others. The result has one
+    entry per leaf of `params`, which is None if the state does not cover it.
     """
     leaves = jax.tree.leaves(params)
     received = _received_by(hidden, params)
@@ -200,16 +192,7 @@ def _of_part(hidden: PyTree, params: PyTree, is_masked: bool) -> list[Any]:
             f"updates, got a structure unlike that in its {type(hidden).__name__}: "
             "pass only these parameters, such as nnx.state(model, optimizer.wrt)."
         ) from error
-    part = [None if out else next(model) for out in masked]
-    # No error, because the mask may exclude nothing.
-    if is_masked and not received and any(map(operator.is_not, part, leaves)):
-        logger.warning(
-            "eval_params cannot tell which parameters a mask excludes from %s, and "
-            "passes all of them to its evaluation_params: in init, add a field with "
-            "the structure of the parameters to this state",
-            type(hidden).__name__,
-        )
-    return part
+    return [None if out else next(model) for out in masked]
 
 
 def _received_by(state: PyTree, params: PyTree) -> tuple[PyTree, list[bool]] | None:

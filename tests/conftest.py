@@ -1,5 +1,6 @@
 """Fixtures for tests of several folders, and a guard of the default run."""
 
+import logging
 import os
 import shlex
 
@@ -56,3 +57,11 @@ def warnings(caplog):
     """The log, in which warnings that earlier tests have caused appear again."""
     checks.warn_once.cache_clear()
     return caplog
+
+
+@pytest.fixture
+def no_warnings(warnings):
+    """Fails a test in which the library logs a warning."""
+    yield
+    records = [x for x in warnings.get_records("call") if x.levelno >= logging.WARNING]
+    assert not [x.getMessage() for x in records if x.name.startswith("decentral_jax")]

@@ -10,10 +10,11 @@ from experiments.errors import UsageError
 PACKAGE = "decentral_jax"
 
 
-def imported(checkout: Path) -> ModuleType:
+def imported(checkout: Path, *modules: str) -> ModuleType:
     """Imports the library from another checkout, and leaves `import` as it is.
 
-    Modules that the package imports at their first use come from this version.
+    Modules that the package imports at their first use come from this version, unless
+    `modules` names them.
     """
     if not (checkout / PACKAGE / "__init__.py").is_file():
         raise UsageError(
@@ -23,6 +24,8 @@ def imported(checkout: Path) -> ModuleType:
     current_modules = _pop_modules()
     sys.path.insert(0, str(checkout))
     try:
+        for module in modules:
+            importlib.import_module(f"{PACKAGE}.{module}")
         return importlib.import_module(PACKAGE)
     finally:
         del sys.path[0]

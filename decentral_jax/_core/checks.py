@@ -188,6 +188,18 @@ def check_optimizer(name: str, value: object) -> None:
         )
 
 
+def as_transformation(name: str, value: Any) -> optax.GradientTransformation:
+    """Returns an optimizer that sends nothing, and so may be `optax.MultiSteps`."""
+    if isinstance(value, optax.MultiSteps):
+        # Its own `gradient_transformation` would lose extra arguments.
+        multi_steps: Any = value
+        return optax.GradientTransformationExtraArgs(
+            multi_steps.init, multi_steps.update
+        )
+    check_optimizer(name, value)
+    return value
+
+
 def check_not_multi_steps(name: str, value: object) -> None:
     """Checks that a value is not `optax.MultiSteps`, which is not a transformation."""
     if not isinstance(value, optax.MultiSteps):
@@ -263,8 +275,6 @@ def check_nobody_missing(extra_args: Mapping[str, Any], who: str) -> None:
         )
 
 
-# The extra argument with which `accumulate` says that it has read `weight`: their sum.
-SUMMED_WEIGHT = "summed_weight"
 RENAME_WORKER_WEIGHT = (
     "If worker_weight is meant for a transformation of your own, rename that keyword, "
     "because this library reads it, too."
@@ -282,8 +292,8 @@ def check_weights_count(
 ) -> None:
     """Warns if a transformation that communicates gets a weight in vain.
 
-    `weighted` tells that it reads `worker_weight`; it never reads `weight`. A user's
-    transformation in the same chain may read either, so this is usually no error.
+    `weighted` tells that it reads `worker_weight`. A user's transformation in the same
+    chain may read that, too, so this is usually no error.
     """
     if not weighted and extra_args.get("worker_weight") is not None:
         if who in _NEED_EQUAL_WEIGHTS:
@@ -294,18 +304,12 @@ def check_weights_count(
             f"{who} cannot weigh workers, and ignores worker_weight: {_WEIGH}. "
             + RENAME_WORKER_WEIGHT
         )
-    if extra_args.get("weight") is not None and SUMMED_WEIGHT not in extra_args:
-        warn_once(
-            f"{who} does not read weight, which counts only between the batches of "
-            "dj.accumulate: to weigh workers in all_reduce_sgd, local_sgd, or diloco, "
-            "pass worker_weight to update"
-        )
 
 
 @functools.cache
-def warn_once(message: str) -> None:
+def warn_once(message: str, *arguments: str | int) -> None:
     """Logs a warning the first time: a program may trace its step many times."""
-    logger.warning("%s", message)
+    logger.warning(message, *arguments)
 
 
 def check_arrays(name: str, tree: Any) -> None:

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import lax
 from jax.core import Tracer
 
@@ -243,21 +244,6 @@ def mark_one_start(
         _start_marker(axes)(count, *traced)
 
 
-def mark_move(updates: PyTree) -> None:
-    """Marks updates that lead to an exchanged model, and so must not be scaled.
-
-    `Workers.spmd` finds the mark in the jaxpr, and sees how the step uses them. The
-    mark compiles to nothing.
-    """
-    if traced := [x for x in jax.tree.leaves(updates) if isinstance(x, Tracer)]:
-        move_to_exchanged_model(*traced)
-
-
-@jax.jit
-def move_to_exchanged_model(*updates: jax.Array) -> None:
-    """Its name is the mark of `mark_move`."""
-
-
 @functools.cache
 def _start_marker(axes: tuple[str, ...]) -> Callable[..., None]:
     def marker(*arrays: jax.Array) -> None:
@@ -272,3 +258,17 @@ def axes_of_start_marker(name: object) -> tuple[str, ...] | None:
     if isinstance(name, str) and name.startswith(f"{START_MARKER}["):
         return tuple(json.loads(name.removeprefix(START_MARKER)))
     return None
+
+
+def undoes(before: np.ndarray, moved: np.ndarray, after: np.ndarray) -> np.ndarray:
+    """Returns for each row of entries whether a step has undone a move.
+
+    An exchange has taken the entries from `before` to `moved`, and the next step to
+    `after`. That step undoes the move if it ends three times closer to `before` than to
+    `moved`. Only entries that have moved count, and a row without any is not undone.
+    """
+    with np.errstate(all="ignore"):
+        has_moved = moved != before
+        to_before = np.linalg.norm(np.where(has_moved, after - before, 0), axis=-1)
+        to_moved = np.linalg.norm(np.where(has_moved, after - moved, 0), axis=-1)
+        return 3 * to_before < to_moved

@@ -14,7 +14,6 @@ Results of branches are marked as varying over the mesh axes, so that the branch
 import contextlib
 import dataclasses
 import functools
-import logging
 import math
 from collections.abc import Callable, Sequence
 from typing import Self, TypeVar
@@ -34,11 +33,6 @@ Tree = TypeVar("Tree")
 # Suffixes of the two axes that stand for a folded worker axis.
 DEVICES, VIRTUAL = ".devices", ".virtual"
 
-ONE_WORKER = (
-    "axis_name=%r is an axis of size 1 of the mesh, along which no workers run, so "
-    "nothing is exchanged: in a trainer that owns its step, keep your optimizer, and "
-    "join a run of sites by dj.sites.trainers"
-)
 NO_WORKERS = (
     ", and no other name is: this code does not run once per worker. Under jax.jit or "
     "nnx.jit alone, it is one program, even on a mesh with an axis of that name. To "
@@ -50,7 +44,6 @@ NO_WORKERS = (
     "dj.sites.Site, or with dj.sites.trainers in a trainer that owns its step. "
     "dj.engine.run needs such an optimizer, too."
 )
-_warn_once = functools.cache(logging.getLogger(__name__).warning)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -102,10 +95,6 @@ class BoundAxis:
             raise ValueError(
                 f"axis_name={axis_name!r} is not bound here{_remedy(names)}"
             ) from None
-        # With an option that MaxText sets, JAX takes a mesh's axes of size 1 as bound.
-        for name in present.shape.keys() & virtual:
-            if name not in bound_axis_names():
-                _warn_once(ONE_WORKER, name)
         axes = tuple(mesh), tuple(virtual)
         return cls(axis_name, *axes, num_devices, num_virtual, ordered)
 

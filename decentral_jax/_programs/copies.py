@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 from jax.extend.core import JaxprEqn
 
-from decentral_jax._core.numbers import axes_of_start_marker, move_to_exchanged_model
+from decentral_jax._core.numbers import axes_of_start_marker
 from decentral_jax._programs.interpreter import Events, Interpreter, Rule
 
 # What an array holds: the positions of arguments, and an object for each other array.
@@ -18,8 +18,6 @@ REARRANGING = (
 )
 # Primitives that return each of their operands.
 PASSING = ("optimization_barrier", "pvary", "device_put", "stop_gradient")
-
-MOVE_MARKER = getattr(move_to_exchanged_model, "__name__")  # noqa: B009
 
 
 class Start(NamedTuple):
@@ -40,13 +38,6 @@ def marked_starts(program: Any) -> list[Start]:
 def contents_of_results(program: Any) -> list[Contents]:
     """Returns what each result may hold, also by a choice such as `jnp.where`."""
     return _Copies(follows_choices=True)(program, _arguments(program))[0]
-
-
-def scales_move(program: Any) -> bool:
-    """Returns whether updates of `mark_move` are added only after a factor."""
-    interpreter = _Moves()
-    interpreter(program, _arguments(program))
-    return bool(interpreter.added_scaled - interpreter.added)
 
 
 def is_given(contents: Contents) -> bool:
@@ -107,46 +98,3 @@ class _Copies(Interpreter[Contents]):
     ) -> tuple[list[Contents], Events]:
         results, events = self(body, [*fixed, *carry, *rows])
         return [_computed() for _ in results], events
-
-
-class _Moves(_Copies):
-    """Follows marked updates, and their products with a scalar, to a sum."""
-
-    def __init__(self):
-        super().__init__(follows_choices=True)
-        self._marked: set[Hashable] = set()
-        self._origins: dict[Hashable, Contents] = {}  # marked ones, by their products
-        self.added: set[Hashable] = set()
-        self.added_scaled: set[Hashable] = set()
-
-    def operation(self, eqn: JaxprEqn) -> Rule:
-        name, compute = eqn.primitive.name, super().operation(eqn)
-        avals: list[Any] = [atom.aval for atom in eqn.invars]
-
-        def scale(values: list[Contents], _: Events) -> list[Contents]:
-            product = _computed()
-            if any(not aval.shape for aval in avals):
-                marked = self._marked & self.unknown.union(*values)
-                origins = self._origins_of(values) | marked
-                self._origins |= dict.fromkeys(product, origins)
-            return [product]
-
-        def add(values: list[Contents], events: Events) -> Sequence[Contents]:
-            origins = self._origins_of(values)
-            self.added_scaled |= origins
-            self.added |= (self._marked & self.unknown.union(*values)) - origins
-            return compute(values, events)
-
-        return {"mul": scale, "div": scale, "add": add, "sub": add}.get(name, compute)
-
-    def call(
-        self, eqn: JaxprEqn, programs: list[Any], values: list[Any], events: Events
-    ) -> Sequence[Contents]:
-        if eqn.params.get("name") != MOVE_MARKER:
-            return super().call(eqn, programs, values, events)
-        self._marked.update(*values)
-        return []
-
-    def _origins_of(self, values: list[Contents]) -> Contents:
-        products = self.unknown.union(*values)
-        return self.unknown.union(*(self._origins.get(x, ()) for x in products))

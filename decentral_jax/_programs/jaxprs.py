@@ -125,6 +125,24 @@ def inner_programs(eqn: Any) -> list[Any]:
     return programs
 
 
+def without_callbacks(program: Any) -> Any:
+    """Returns a program without its callbacks that return nothing, such as prints."""
+    jaxpr, _ = opened(program)
+
+    def cleaned(param: Any) -> Any:
+        if type(param) is tuple:
+            return tuple(map(cleaned, param))
+        return without_callbacks(param) if hasattr(param, "eqns") else param
+
+    eqns = [
+        eqn.replace(params={name: cleaned(x) for name, x in eqn.params.items()})
+        for eqn in jaxpr.eqns
+        if eqn.outvars
+    ]
+    new = jaxpr.replace(eqns=eqns)
+    return new if jaxpr is program else program.replace(jaxpr=new)
+
+
 def split_scan(eqn: JaxprEqn, operands: Sequence[Any]) -> tuple[Any, Any, Any]:
     """Splits the operands of a `lax.scan` into constants, carry, and scanned arrays.
 

@@ -85,7 +85,7 @@ def _join(origins: Iterable[_Origin], counting: bool = True) -> _Origin:
 
 def check_lockstep(
     program: Any, num_own: int, paths: Sequence[Any], sizes: Mapping[str, int]
-) -> tuple[list[bool], frozenset[int]]:
+) -> list[bool]:
     """Checks that no worker's own data decides which collectives it runs.
 
     Raises a `ValueError` also if the `value` (loss) that an optimizer reads depends on
@@ -99,8 +99,7 @@ def check_lockstep(
     places of the results in their tree, and `sizes` those of the bound axes, by name.
 
     Returns for each result whether it depends on what belongs to one worker, which here
-    includes its counters. Also returns the positions of the worker's own counters that
-    decide about collectives, for which the assumption must hold.
+    includes its counters.
     """
     # Every integer scalar is a counter, identified by its position. Arrays of integers
     # are data, such as tokens.
@@ -126,8 +125,7 @@ def check_lockstep(
                 f"step, or wait forever. {REMEDY}"
             )
     own = frozenset(range(num_own) if axes else ())
-    is_own = [bool(origin.varies or origin.counters & own) for origin in results]
-    return is_own, own & interpreter.deciding
+    return [bool(origin.varies or origin.counters & own) for origin in results]
 
 
 def _is_counter(x: Any) -> bool:

@@ -571,7 +571,7 @@ def beer(
       >>> motef = optax.chain(optax.ema(0.9, debias=False), tx)
     """
     gossiped = choco_sgd(
-        local_optimizer(optimizer, tracked=True),
+        local_optimizer(optimizer),
         topology,
         compressor,
         consensus_rate=consensus_rate,

@@ -178,7 +178,7 @@ def dsgt(
       >>> import decentral_jax as dj
       >>> tx = dj.dsgt(0.1, dj.topology.ring(8))
     """
-    local = local_optimizer(optimizer, tracked=True)
+    local = local_optimizer(optimizer)
     tracking = transforms.track_gradients(
         topology, order=order, wire_dtype=wire_dtype, axis_name=axis_name
     )
@@ -234,7 +234,7 @@ def detag(
       >>> tx = dj.detag(0.1, dj.topology.ring(8).lazy(0.5), rounds=4)
     """
     rounds = check_int("rounds", rounds, minimum=1)
-    local = local_optimizer(optimizer, calls_per_step=rounds, tracked=True)
+    local = local_optimizer(optimizer, calls_per_step=rounds)
     tracking = transforms.accelerated_tracking(
         local,
         topology,

@@ -287,8 +287,8 @@ def diloco(
       exchange: A transformation that averages the changes of the workers' models, in
         place of the default all-reduce. For example, pass
         `dj.error_feedback(compressor)`. You cannot combine `exchange` with `topology`
-        or `wire_dtype`. With strong compression, the default `outer` can diverge, and
-        `init` warns: pass `outer=optax.sgd(1.0)` then.
+        or `wire_dtype`. With strong compression, the default `outer` can diverge: pass
+        `outer=optax.sgd(1.0)`, or try yours with `dj.testing.check_optimizer`.
       wire_dtype: Dtype to which messages are rounded, such as "bfloat16".
       axis_name: Name of the worker axis.
 

@@ -25,7 +25,6 @@ from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax.algorithms._send_less_flat import with_flat_rule
 from decentral_jax.algorithms._send_less_period import period_for
 from decentral_jax.algorithms._send_less_streaming import streamed
-from decentral_jax.algorithms._send_less_warnings import warn_of_limits
 from decentral_jax.transforms._adaptive_momentum import clip_agreement
 from decentral_jax.transforms._changed_period import (
     average_with_any_period,
@@ -128,7 +127,7 @@ def send_less(
         num_steps = check_int("num_steps", num_steps, minimum=1)
     check_bool("different_data", different_data)
     check_axis_name(axis_name)
-    local = local_optimizer(optimizer, tracked=different_data)
+    local = local_optimizer(optimizer)
     check_bool("streaming", streaming)
     check_choice("outer", outer, get_args(Outer))
     if outer == "flat":
@@ -150,7 +149,7 @@ def send_less(
             num_steps=num_steps,
             axis_name=axis_name,
         )
-    shortened = ShortenedSteps(local, warn_of_limits)
+    shortened = ShortenedSteps(local)
     feedback = transforms.error_feedback(_compressor(), axis_name=axis_name)
 
     def algorithm(

@@ -10,7 +10,6 @@ import optax
 
 from decentral_jax import transforms
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
-from decentral_jax.algorithms._send_less_warnings import warn_of_streaming_limits
 from decentral_jax.transforms._adaptive_momentum import clip_agreement
 from decentral_jax.transforms._block_rule import Rule
 from decentral_jax.transforms._changed_period import with_summed_steps
@@ -41,7 +40,7 @@ def streamed(
       num_steps: As in `dj.send_less`.
       axis_name: Name of the worker axis.
     """
-    shortened = ShortenedSteps(local, warn_of_streaming_limits)
+    shortened = ShortenedSteps(local)
 
     def chain(exchange: Optimizer, period: int, scale: float | jax.Array) -> Optimizer:
         """Constructs the chain for one step; all arguments give the same state."""

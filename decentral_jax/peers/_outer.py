@@ -1,6 +1,5 @@
 """The outer optimizer of a peer, with its state."""
 
-import logging
 from collections.abc import Sequence
 from typing import Any
 
@@ -15,13 +14,6 @@ from decentral_jax._core.states import told
 from decentral_jax.peers._models import array_types, name_of
 from decentral_jax.peers._rule import OuterState, Rule, is_finite
 from decentral_jax.peers._transfers import Arrays, Layout
-
-logger = logging.getLogger(__name__)
-
-# Two arrays of at least so many entries look unrelated below this cosine of their
-# angle. It is three standard deviations of the cosine of independent random ones.
-LEAST_ENTRIES = 1000
-LEAST_COSINE = 0.1
 
 
 class Outer:
@@ -68,8 +60,6 @@ class Outer:
         if self.state is None:
             return leaves, True
         starts = jax.tree.leaves(self.state[0])
-        if self.is_initial:
-            _warn_if_unrelated(leaves, starts)
         displaced, is_sound = self._displaced(leaves, starts)
         return displaced, bool(is_sound)
 
@@ -137,53 +127,22 @@ def _at_step(state: optax.OptState, step: int) -> optax.OptState:
     """Moves the schedules in a new state of an optimizer to a step."""
     # The state of a schedule in `optax.inject_hyperparams` has no public name.
     injected = optax.schedules.WrappedSchedule(optax.constant_schedule(0.0)).init()
-    left = []
 
     def schedules_of(node: Any) -> Sequence[str]:
         is_optax = isinstance(node, optax.ScaleByScheduleState | type(injected))
         return ("count",) if is_optax else told(node, "schedules")
 
-    def moved(node: Any, path: tuple[Any, ...]) -> Any:
+    def moved(node: Any) -> Any:
         if jax.tree_util.all_leaves([node]):
-            if not jnp.ndim(node) and jnp.issubdtype(jnp.result_type(node), np.integer):
-                left.append(jax.tree_util.keystr(path))
             return node
 
         def moved_child(key: Any, child: Any) -> Any:
             if jax.tree_util.keystr(key, simple=True) in schedules_of(node):
                 return jax.tree.map(lambda x: jnp.full_like(x, step), child)
-            return moved(child, path + key)
+            return moved(child)
 
         return jax.tree.map_with_path(
             moved_child, node, is_leaf=lambda x: x is not node
         )
 
-    state = moved(state, ())
-    if left:
-        logger.warning(
-            "outer starts anew at step %d, and this peer cannot tell what the integers "
-            "at %s of its state count, so they start anew, too. That is right for "
-            "Adam's count. If one drives a schedule, name its field in the attribute "
-            'schedules of the state\'s class, as in schedules = ("count",)',
-            step,
-            ", ".join(left),
-        )
-    return state
-
-
-def _warn_if_unrelated(leaves: list[jax.Array], starts: list[jax.Array]) -> None:
-    """Warns if the first local steps seem to have begun at other weights.
-
-    A peer first sees the parameters after these steps, so it cannot take its copy from
-    them, as a transformation does in its first update. It compares the largest leaf.
-    """
-    if max((z.size for z in starts), default=0) < LEAST_ENTRIES:
-        return
-    x, z = max(zip(leaves, starts, strict=True), key=lambda pair: pair[1].size)
-    x = jnp.asarray(x, z.dtype)
-    if abs(jnp.sum(x * z)) < LEAST_COSINE * jnp.linalg.norm(x) * jnp.linalg.norm(z):
-        logger.warning(
-            "the first model of this peer looks unrelated to the params given to Peer, "
-            "and outer takes the whole difference for progress: if you load weights, "
-            "load them first, pass them to Peer, and train from peer.params"
-        )
+    return moved(state)

@@ -18,7 +18,6 @@ from decentral_jax.algorithms._send_less import period_of_send_less
 from decentral_jax.planning import _to_loss
 from decentral_jax.planning._families import (
     ALL_REDUCE,
-    SPARSE_SGD,
     Family,
     construct,
     families,
@@ -407,13 +406,6 @@ def _advised(
         soonest = min(to_loss[-1], soonest, key=lambda row: row.seconds)
 
     best = _fastest(planned, compute)
-    if best.call == SPARSE_SGD:
-        logger.warning(
-            "the plan has no optimizer, so the attribute call of its row %r is for "
-            "plain SGD, and misses the optimum with Adam: pass optimizer, or copy the "
-            "last line of the printed plan.",
-            best.name,
-        )
     note = "" if different_data else ASSUMES_SIMILAR_DATA
     return Plan(
         steps=planned,

@@ -34,7 +34,7 @@ Without one, round R exchanges fragment R modulo the number of fragments, as div
 `_arrays._fragments`. The field "streaming" of the manifest has all numbers of that
 division and of the outer step. Such sites write no `joins` and `ready`, and only they
 write `paces`, `hurry`, and `claims`. No model depends on the claims, so runs of the
-formats 2 and 3 may have them.
+formats 2 and 3 may have them. A site without batches `leaves` a round, and may return.
 
 The field "begun_by" of a manifest, if it is there, tells equal runs apart.
 

@@ -2,7 +2,6 @@
 
 import collections
 import contextlib
-import logging
 import os
 import secrets
 from collections.abc import Collection, Mapping
@@ -23,8 +22,6 @@ from decentral_jax.sites._runtime import _leaves, _reader, _tree
 from decentral_jax.sites._runtime._must_match import fingerprints
 from decentral_jax.sites._runtime._reader import Reader, StoredModel
 from decentral_jax.sites._settings import Outer, Settings
-
-logger = logging.getLogger("decentral_jax.sites")
 
 
 def fork(
@@ -104,8 +101,7 @@ def fork(
         origin = {"manifest": files.digest_of(old.manifest), "at": at, "step": step}
         origin |= {} if leaves is None else {"is_edited": True}
         with contextlib.closing(Reader(target, create=True)) as new:
-            is_new = not new.has_run()
-            if is_new:
+            if not new.has_run():
                 settings = _settings.new_settings(**arguments, stored={})
                 model = old.model(at)
                 if leaves is not None:
@@ -118,13 +114,6 @@ def fork(
     if not (is_same and origin.items() <= found.items()):
         raise ValueError(
             f"{target} holds another run already: pass an empty folder or prefix."
-        )
-    if not is_new and not isinstance(at, int):
-        logger.warning(
-            "%s has begun already, at step %d. If the model of the old run has changed "
-            "since, and you mean the new one, pass another target",
-            target,
-            found["first_step"],
         )
     return found["first_step"]
 

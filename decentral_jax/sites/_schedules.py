@@ -6,34 +6,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 
 from decentral_jax._core.numbers import PyTree
-from decentral_jax.sites import _mistakes
 from decentral_jax.sites._runtime._leaves import place, sharding_of
-from decentral_jax.sites._runtime._samples import first_shard
 from decentral_jax.sites._runtime._tree import path_name
 
 Path = tuple[str, ...]
 
-# The fields of states whose counters optax passes to no schedule. This only decides how
-# loudly such counters are named. A state of nnx has fields, but no types.
-WITHOUT_SCHEDULE = [
-    {"step", "opt_state"},  # of `nnx.Optimizer`
-    *(
-        set(state._fields)
-        for state in (
-            optax.ApplyIfFiniteState,
-            optax.EmaState,
-            optax.FactoredState,
-            optax.InjectStatefulHyperparamsState,
-            optax.ScaleByAdamState,
-            optax.ScaleByAmsgradState,
-            optax.ScaleByLionState,
-            optax.contrib.MuonState,
-        )
-    ),
-]
 
 # The results of `_lone_counts`, by the structure of a state.
 _known_counts: dict[Any, list[int]] = {}
@@ -63,32 +42,13 @@ def is_within_update(opt_state: PyTree) -> bool:
     return any(x for path, x in pairs if path[-1] == "mini_step")
 
 
-def report_left_behind(opt_state: PyTree, step: int) -> None:
-    """Names the integers of an aligned state that are below the step."""
-    paths = _paths(opt_state)
-    behind = [
-        path
-        for path, leaf in zip(paths, jax.tree.leaves(opt_state), strict=True)
-        if _is_counter(leaf) and jax.device_get(first_shard(leaf)) < step
-    ]
-
-    def has_no_schedule(counter: Path) -> bool:
-        *parent, _ = counter
-        depth = len(parent)
-        fields = {x[depth] for x in paths if len(x) > depth and [*x[:depth]] == parent}
-        # A field without arrays does not show.
-        is_known = len(fields) > 1 and any(fields <= x for x in WITHOUT_SCHEDULE)
-        return is_known or counter[-1] == "mini_step"
-
-    unknown = [path for path in behind if not has_no_schedule(path)]
-    if behind:
-        names = ["/".join(path) for path in unknown or behind]
-        _mistakes.report_unaligned(names, step, is_known=not unknown)
-
-
-def _is_counter(leaf: Any) -> bool:
-    dtype = getattr(leaf, "dtype", type(leaf))
-    return np.ndim(leaf) == 0 and jnp.issubdtype(dtype, jnp.integer)
+def has_unfollowed_model(opt_state: PyTree) -> bool:
+    """Returns whether a schedule-free optimizer is outside of `follow_exchanges`."""
+    # By the names of the fields, because a state of nnx has lost its types.
+    fields = {
+        name for x in _paths(opt_state) if "following_state" not in x for name in x
+    }
+    return fields >= {"weight_sum", "max_lr", "z"}
 
 
 def _paths(opt_state: PyTree) -> tuple[Path, ...]:

@@ -1,5 +1,6 @@
 """One job's part in a run: the public calls, which carry out its pacing."""
 
+import contextlib
 import logging
 import math
 import os
@@ -20,6 +21,7 @@ from decentral_jax._core.checks import (
     check_interval,
 )
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.properties import assignable_property
 from decentral_jax.sites import _mistakes, _schedules, _settings
 from decentral_jax.sites._arrays import _host, _plain_model
 from decentral_jax.sites._examples import Examples, numbers_in
@@ -179,7 +181,7 @@ class Site:
         self._alignments = 0
         self._first_step = step
         self._steps_taken = 0
-        self._has_named_counters = False
+        self._has_seen_optimizer = False
         self._needs_new_optimizer = False
         self._has_given_batch = False  # since the last step
         self._has_ended_batches = False
@@ -210,7 +212,7 @@ class Site:
             self._exchange.prepare(self._settings, overlap, step)
             self._pacing = self._exchange.pacing
             self._exchange.join(self._settings, self._tree.take_apart(params))
-            self._greet(params, step, is_new=not stored)
+            self._greet(params, step)
         except BaseException:
             self._close(waits=False)
             raise
@@ -243,7 +245,7 @@ class Site:
         """The number of completed rounds of the run, as far as this site knows."""
         return self._pacing.round
 
-    @property
+    @assignable_property
     def has_diverged(self) -> bool:
         """Whether to replace the state of the optimizer by a new one, after a `sync`.
 
@@ -252,7 +254,7 @@ class Site:
         """
         return self._needs_new_optimizer
 
-    @property
+    @assignable_property
     def status(self) -> dict[str, float]:
         """Numbers about the run and this site, for any logger; it never waits.
 
@@ -315,9 +317,9 @@ class Site:
         """Returns a state of an optax optimizer whose schedules are at `Site.step`.
 
         Call it before each step, so that all sites follow one schedule, also after a
-        restart or a jump. Other counters, such as Adam's, stay as they are, and the
-        site logs their names. It waits for the devices only in a few first calls. With
-        nnx, call `nnx.update(optimizer, site.align(nnx.state(optimizer)))`.
+        restart or a jump. Other counters, such as Adam's, stay as they are. It waits
+        for the devices only in its second call. With nnx, call
+        `nnx.update(optimizer, site.align(nnx.state(optimizer)))`.
 
         Raises:
           ValueError: If `optax.MultiSteps` is in the middle of an update. A step of a
@@ -332,7 +334,7 @@ class Site:
                 "once per micro-batch."
             )
         opt_state = _schedules.with_schedules_at(opt_state, self.step)
-        self._look_at_optimizer(opt_state, has_jumped=self.step > self._steps_taken)
+        self._look_at_optimizer(opt_state)
         return opt_state
 
     def sync(
@@ -364,29 +366,36 @@ class Site:
         Raises:
           RuntimeError: If the site keeps diverging, and no other site makes progress.
         """
-        self._check_usable(params)
+        leaves = jax.tree.leaves(params)
+        self._check_usable(leaves[:1])
         stream = self._exchange if isinstance(self._exchange, Stream) else None
         if stream and stream.pacing.follows_data and not self._has_given_batch:
             raise RuntimeError(
                 "site.step follows the data, and this step has no batch of its own: "
                 "call site.sync once for each batch of site.batches."
             )
-        if self._is_own_start(params):
+        is_own_start = self._is_own_start(params)
+        if not self._steps_taken:
+            # The loop may have sharded the model. An exchange reports another tree.
+            with contextlib.suppress(ValueError):
+                self._tree.take_apart(params)
+        if is_own_start:
             _mistakes.report_own_start()
             params = self.params
+            leaves = jax.tree.leaves(params)
         self._exchange.note_step(weight, metrics)
         if stream and self._has_given_batch:
             self._has_given_batch = False
             stream.note_batch_used()
         self._steps_taken += 1
         self._note_end()
-        actions = self._exchange.after_step(self._tree.largest_leaf(params))
+        actions = self._exchange.after_step(self._tree.largest_leaf(leaves))
         if self._watch:
-            self._watch.note_step(params)
+            self._watch.note_step(leaves)
         given, params = params, self._carry_out(actions, params)
         if self._watch and params is not given:
             self._watch.note_exchange(params)
-        del given
+        del given, leaves
         if self._is_preempted():
             logger.warning("this site has got SIGTERM, and hands in its work")
             self._leave_and_end(params)
@@ -492,7 +501,7 @@ class Site:
         stored = self._hosts.tell(lambda: self._background.stored)
         return stored and _settings.checked(stored)
 
-    def _greet(self, params: PyTree, step: int, *, is_new: bool) -> None:
+    def _greet(self, params: PyTree, step: int) -> None:
         """Checks that the run which the site has joined is the one that it expects."""
         arrival = Arrival(*self._hosts.tell(lambda: self._background.arrival))
         num_steps = self._settings["num_steps"]
@@ -500,10 +509,8 @@ class Site:
         leaves, common_leaf = self._tree.checked(params), self._exchange.common_leaf
         differs = self._hosts.tell(lambda: self._watch.note_start(leaves, common_leaf))
         self._may_start_wrong = differs  # until the first step
-        if self._hosts.is_first:
-            _mistakes.report_arrival(
-                arrival, step, num_steps, is_new=is_new, differs=differs
-            )
+        if self._hosts.is_first and arrival.step >= (num_steps or math.inf):
+            _mistakes.report_ended_run()
         self._preemption = preemption = Preemption(self._sigterm_seconds, self._give_up)
         self._hears_sigterm = self._hosts.tell(lambda: preemption.is_listening)
 
@@ -555,14 +562,12 @@ class Site:
             # Another tree, or donated arrays: an error only if they are needed.
             return False
 
-    def _look_at_optimizer(self, opt_state: PyTree, *, has_jumped: bool) -> None:
-        """Reports what the run cannot reach in an aligned state, before a step."""
-        if not self._watch:
-            return
-        self._watch.note_optimizer(opt_state)
-        if has_jumped and not self._has_named_counters:
-            self._has_named_counters = True
-            _schedules.report_left_behind(opt_state, self.step)
+    def _look_at_optimizer(self, opt_state: PyTree) -> None:
+        """Warns once of a schedule-free optimizer, which undoes exchanges slowly."""
+        if self._hosts.is_first and not self._has_seen_optimizer:
+            self._has_seen_optimizer = True
+            if _schedules.has_unfollowed_model(opt_state):
+                _mistakes.report_schedule_free()
 
     def _carry_out(self, actions: Iterator[Any], params: PyTree) -> PyTree:
         """Carries out the actions after a step, and returns the site's parameters."""

@@ -8,28 +8,24 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
-from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.numbers import PyTree, undoes
 from decentral_jax.sites import _mistakes
 from decentral_jax.sites._runtime import _samples
 from decentral_jax.sites._runtime._samples import Sample, first_shard, first_shard_of
-from decentral_jax.sites._runtime._tree import ModelTree, Named, path_name
-from decentral_jax.transforms._following import FollowingState
-from decentral_jax.transforms._undoing import undoes
+from decentral_jax.sites._runtime._tree import ModelTree, Named
 
 # A site warns when a leaf's undone exchanges outnumber its others by so many. A step
 # can lead a leaf of few entries back by chance, so such a leaf needs more.
 MOST_UNDONE = 5
 MOST_UNDONE_IF_SMALL = 12
 SMALL = 16  # entries
-# A step that changes a leaf by this share of its length has overwritten it. So do the
-# first steps of a leaf that begins at zero, and a site warns only after many more.
-OVERWRITING = 1 / 3
-MOST_OVERWRITTEN = 20
-# A copy of the parameters may have more or fewer digits than they have.
-COPY_TOLERANCE = 2**-7
+# Each sampled leaf costs time in every step. A site keeps sampling only so many, which
+# it chooses when its steps have moved some, or after so many samples of all.
+WATCHED_LEAVES = 4
+MOST_FULL_SAMPLES = 32
+READ_TOGETHER = 32  # samples of steps, which is faster than one in each step
 
 
 class _Seen(enum.Enum):
@@ -48,8 +44,10 @@ class Watch:
 
     def __init__(self, tree: ModelTree):
         sizes = {name: math.prod(x["shape"]) for name, x in tree.trained.items()}
+        self._sizes = sizes
         self._tree = tree
-        self._names = _samples.sampled_names(sizes)
+        self._start_names = _samples.sampled_names(sizes)
+        self._names = self._start_names  # of the leaves in the next sample
         self._width = _samples.ENTRIES // len(self._names)
         self._unread: collections.deque[tuple[_Seen, Sample]] = collections.deque()
         # What the site has passed when it joined, and the common model at that time.
@@ -60,13 +58,8 @@ class Watch:
         self._num_earlier = 0  # of these, before the last step
         self._last_step: Sample | None = None
         self._exchange: tuple[Sample, Sample] | None = None  # until the next step
-        self._undone = np.zeros(len(self._names), int)
-        self._overwritten = np.zeros(len(self._names), int)
-        self._is_small = np.array([sizes[name] < SMALL for name in self._names])
+        self._undone: collections.Counter[str] = collections.Counter()  # by leaf
         self._has_reported_undoing = False
-        # The leaves of the optimizer's state that began as copies of a sampled leaf.
-        self._copied_row = 0
-        self._copies: list[str] | None = None  # None before the first look
 
     # The start
 
@@ -88,19 +81,19 @@ class Watch:
         If the models are only a step or two apart, that does no harm, and is not seen.
         """
         assert self._starts
-        after = self._sample([first[name] for name in self._names]).rows
+        after = self._sample([first[name] for name in self._start_names]).rows
         return bool(undoes(*(rows.ravel() for rows in (*self._starts, after))))
 
     # The steps
 
-    def note_step(self, params: PyTree) -> None:
-        self._note(_Seen.STEP, params)
+    def note_step(self, leaves: list[Any]) -> None:
+        self._note(_Seen.STEP, leaves)
 
     def note_exchange(self, params: PyTree) -> None:
-        self._note(_Seen.EXCHANGE, params)
+        self._note(_Seen.EXCHANGE, jax.tree.leaves(params))
 
     def note_common(self, params: PyTree) -> None:
-        self._note(_Seen.COMMON, params)
+        self._note(_Seen.COMMON, jax.tree.leaves(params))
 
     def is_earlier(self, leaves: Named) -> bool:
         """Returns whether the site has seen such values, but before its last step."""
@@ -111,13 +104,32 @@ class Watch:
     def _sample(self, leaves: list[Any]) -> Sample:
         return Sample([first_shard(leaf) for leaf in leaves], self._width)
 
-    def _note(self, seen: _Seen, params: PyTree) -> None:
-        self._read(waits=False)
+    def _note(self, seen: _Seen, leaves: list[Any]) -> None:
+        is_choosing = len(self._names) > WATCHED_LEAVES
+        if is_choosing or seen is not _Seen.STEP or len(self._unread) >= READ_TOGETHER:
+            self._read(waits=False)
         # The next exchange reports a tree that is unlike the first one.
-        if (leaves := self._tree.select(params, self._names)) is not None:
-            self._unread.append((seen, self._sample(leaves)))
+        if (selected := self._tree.select(leaves, self._names)) is not None:
+            self._unread.append((seen, self._sample(selected)))
+
+    def _choose_leaves(self, *, waits: bool) -> bool:
+        """Narrows all samples to leaves that train; False if it is too early."""
+        steps = [sample for seen, sample in self._unread if seen is _Seen.STEP]
+        steps = [sample.rows for sample in steps if waits or sample.is_ready]
+        moved = np.zeros(len(self._names), int)  # entries
+        if steps:
+            moved = (steps[0] != steps[-1]).sum(axis=1)
+        if not (waits or moved.any() or len(self._unread) >= MOST_FULL_SAMPLES):
+            return False
+        chosen = _samples.highest(moved, WATCHED_LEAVES)
+        self._names = [self._names[k] for k in chosen]
+        for _, sample in self._unread:
+            sample.keep(chosen)
+        return True
 
     def _read(self, *, waits: bool) -> None:
+        if len(self._names) > WATCHED_LEAVES and not self._choose_leaves(waits=waits):
+            return
         while self._unread and (waits or self._unread[0][1].is_ready):
             seen, sample = self._unread.popleft()
             if seen is _Seen.STEP:
@@ -145,84 +157,18 @@ class Watch:
         ):
             return
         has_moved = (moved.rows != before.rows).any(axis=1)
-
-        def counted(counts: np.ndarray, is_lost: np.ndarray) -> np.ndarray:
-            return np.maximum(counts + np.where(is_lost, 1, -1) * has_moved, 0)
-
         is_undone = undoes(before.rows, moved.rows, after.rows)
-        is_overwritten = _overwrites(moved.rows, after.rows) & ~self._is_small
-        self._undone = counted(self._undone, is_undone)
-        self._overwritten = counted(self._overwritten, is_overwritten)
-        most_undone = np.where(self._is_small, MOST_UNDONE_IF_SMALL, MOST_UNDONE)
-        is_lost = (self._undone >= most_undone) | (
-            self._overwritten >= MOST_OVERWRITTEN
-        )
-        if is_lost.any():
-            self._has_reported_undoing = True
-            _mistakes.report_undone_exchanges(self._names[np.argmax(is_lost)])
-
-    # The optimizer
-
-    def note_optimizer(self, opt_state: PyTree) -> None:
-        """Takes the state before a step, and warns if exchanges miss a model in it.
-
-        Steps show only a fast return to such a model. It waits for the devices in the
-        first call, and, if there is such a model, until the first exchange.
-        """
-        if self._copies is None:
-            self._copies = self._copies_in(opt_state)
-        if not self._copies:
-            return
-        self._read(waits=True)
-        if not self._exchange:
-            return
-        before, moved = (x.rows[self._copied_row] for x in self._exchange)
-        if np.array_equal(before, moved):
-            return
-        leaves, copies, self._copies = _arrays_of(opt_state), self._copies, []
-        for name in filter(leaves.__contains__, copies):
-            # The loop may itself keep the exchanged parameters in this state.
-            expected = moved.astype(leaves[name].dtype).astype(np.float32)
-            if not np.array_equal(self._sample([leaves[name]]).rows[0], expected):
-                _mistakes.report_model_in_optimizer(name)
+        for row in np.flatnonzero(has_moved):
+            name = self._names[row]
+            self._undone[name] = max(
+                self._undone[name] + (1 if is_undone[row] else -1), 0
+            )
+            most = MOST_UNDONE_IF_SMALL if self._sizes[name] < SMALL else MOST_UNDONE
+            if self._undone[name] >= most:
+                self._has_reported_undoing = True
+                _mistakes.report_undone_exchanges(name)
                 return
-
-    def _copies_in(self, opt_state: PyTree) -> list[str]:
-        """Returns the leaves that equal one of the model with which the site began."""
-        assert self._starts
-        # Zeros are no sign of a copy.
-        variety = [len(np.unique(row[row != 0])) for row in self._starts[0]]
-        row = self._copied_row = int(np.argmax(variety))
-        starts = [rows[row] for rows in self._starts if rows[row].any()]
-        shape = tuple(self._tree.trained[self._names[row]]["shape"])
-        alike = {k: x for k, x in _arrays_of(opt_state).items() if x.shape == shape}
-        samples = {name: self._sample([leaf]) for name, leaf in alike.items()}
-        return [
-            name
-            for name, sample in samples.items()
-            if any(np.allclose(sample.rows, x, COPY_TOLERANCE, 0) for x in starts)
-        ]
-
-
-def _overwrites(moved: np.ndarray, after: np.ndarray) -> np.ndarray:
-    """Returns for each row whether a step has replaced much of it."""
-    with np.errstate(all="ignore"):
-        step = np.linalg.norm(after - moved, axis=1)
-        return step > OVERWRITING * np.linalg.norm(moved, axis=1)
 
 
 def _hash(sample: Sample) -> int:
     return hash(sample.rows.tobytes())
-
-
-def _arrays_of(opt_state: PyTree) -> Named:
-    """Returns the floating-point arrays of a state, outside of `follow_exchanges`."""
-    # By the names of its fields, because a state of nnx has lost its types.
-    named = ((path_name(path), x) for path, x in jax.tree.leaves_with_path(opt_state))
-    return {
-        name: leaf
-        for name, leaf in named
-        if isinstance(leaf, jax.Array | np.ndarray)
-        and jnp.issubdtype(leaf.dtype, jnp.floating)
-        and set(FollowingState._fields).isdisjoint(name.split("/"))
-    }

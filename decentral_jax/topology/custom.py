@@ -1,6 +1,5 @@
 """Topologies from your own graph or mixing matrix."""
 
-import logging
 from collections.abc import Hashable, Iterable, Mapping
 from typing import TYPE_CHECKING, Literal, cast, get_args
 
@@ -14,7 +13,6 @@ from decentral_jax.topology.core import Topology
 if TYPE_CHECKING:
     import networkx as nx
 
-logger = logging.getLogger(__name__)
 
 Weights = Literal["metropolis", "max_degree", "given", "push"]
 
@@ -87,13 +85,6 @@ def _numbered(
         raise ValueError(
             f"nodes must be those of the graph, {list(graph)}, got {ordered}: "
             "pass each of them once, in the order of the workers."
-        )
-    names, numbers = list(map(str, number)), list(map(str, range(len(graph))))
-    if nodes is None and names != numbers and set(names) == set(numbers):
-        logger.warning(
-            "worker i is not node i, but the i-th of the nodes %s: pass nodes=%s",
-            ", ".join(names[:8]) + ", ..." * (len(names) > 8),
-            f"range({len(names)})" if 0 in number else f"map(str, range({len(names)}))",
         )
     return number
 

@@ -14,25 +14,24 @@ import jax.numpy as jnp
 import optax
 
 from decentral_jax._core.checks import (
-    RENAME_WORKER_WEIGHT,
-    SUMMED_WEIGHT,
     check_axis_name,
     check_flag,
     check_int,
     check_optimizer,
     check_trees,
     check_weight,
-    warn_once,
 )
 from decentral_jax._core.numbers import wide_zeros, with_dtypes_of
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax.transforms._checked import states_in
-from decentral_jax.transforms._hidden_models import advice_on, mark
 from decentral_jax.transforms._ordering import OrderingState
 from decentral_jax.transforms._storm import StormState
 
 __all__ = ["AccumulationState", "accumulate"]
+
+# The extra argument in which `accumulate` passes on the sum of its `weight`.
+SUMMED_WEIGHT = "summed_weight"
 
 _REFUSED_WEIGHT = re.compile(f"unexpected keyword argument '(weight|{SUMMED_WEIGHT})'")
 
@@ -170,10 +169,7 @@ def accumulate(
             extra_args["worker_weight"] = weights
         nested = bool(states_in(state.inner, AccumulationState))
 
-        advice = None
-
         def step(total, inner_state):
-            nonlocal advice
             # If all weights are 0, the sum is 0, too.
             divisor = jnp.where(weights > 0, weights, 1)
             mean = jax.tree.map(
@@ -183,7 +179,6 @@ def accumulate(
             )
             update = functools.partial(inner.update, mean, inner_state, params)
             new, after = _offering_weights(update, extra_args, nested=nested)
-            advice = advice_on(new)
             after = with_dtypes_of(after, inner_state)
             return new, optax.tree.zeros_like(total), after
 
@@ -200,7 +195,6 @@ def accumulate(
         new, total, inner_state = axis.cond_every(
             steps, count, step, wait, total, state.inner
         )
-        mark(new, advice)  # The branch has returned other arrays.
         goes_on = count % steps != 0
         excess = jnp.where(goes_on, _excess(weights, terms), 0)
         micro_step = jnp.where(goes_on, count, 0)
@@ -214,12 +208,6 @@ def _weight_of(extra_args: Mapping[str, Any]) -> jax.Array:
     names = [k for k in ("weight", "worker_weight") if extra_args.get(k) is not None]
     if not names:
         return jnp.ones([], jnp.float32)
-    if len(names) > 1:
-        warn_once(
-            "accumulate got both weight and worker_weight, so its optimizer gets only "
-            "the last batch's worker_weight: pass only worker_weight, which then "
-            f"counts between batches and between workers. {RENAME_WORKER_WEIGHT}"
-        )
     # Inside another `accumulate`, a gradient is the mean of several.
     name = names[0]
     return check_weight(name, extra_args.get(SUMMED_WEIGHT, extra_args[name]))

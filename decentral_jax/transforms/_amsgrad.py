@@ -13,7 +13,6 @@ from decentral_jax._core.checks import (
     require_params,
 )
 from decentral_jax._core.numbers import fitted, wide, wide_zeros
-from decentral_jax.transforms._hidden_models import warn_after_hidden_model
 from decentral_jax.transforms._stacks import Elementwise
 
 __all__ = ["ScaleByAmsgradState", "amsgrad", "project"]
@@ -182,7 +181,7 @@ def project(
     Place this transformation last in a chain. The updated parameters are then in the
     set, up to rounding. Some algorithms keep a separate model, which `dj.eval_params`
     and `dj.Workers.model` return. The projection does not reach that model, so it can
-    diverge, and you get a warning. To avoid this:
+    diverge. To avoid this:
 
     - With `dj.detached_sgd`, pass `detach=0.6`, and keep `period=1` and float32
       parameters. The model for evaluation can lie outside the set by one step,
@@ -210,7 +209,6 @@ def project(
 
     def update(updates, params):
         params = require_params(params, "project")
-        warn_after_hidden_model("project", updates)
         ends = projection(optax.apply_updates(params, updates))
         return jax.tree.map(jnp.subtract, ends, params)
 

@@ -31,7 +31,6 @@ from decentral_jax._exchange.packing import ALL_REDUCE_BUCKET_BYTES, mapped_pack
 from decentral_jax.evaluation import evaluated
 from decentral_jax.traces import Trace
 from decentral_jax.transforms._checked import checked
-from decentral_jax.transforms._hidden_models import with_hidden_model
 from decentral_jax.transforms._local_optimizer import check_base, with_gradients
 from decentral_jax.transforms._stacks import on_leaves
 from decentral_jax.transforms._worker_counts import check_worker_count
@@ -199,17 +198,11 @@ def asynchronous(
         return updates, AsynchronousState(count, master, inner_state, recent, waits_for)
 
     # Rows of recent iterates are no entries of the parameters.
-    tx = checked(
+    return checked(
         *("asynchronous", init_fn, update_fn),
         like="master",
         elementwise=not plan.depth,
     )
-    advice = (
-        "asynchronous, as in dj.apam. The master's model does not see a later change "
-        "of the updates, and can diverge: chain dj.project to the optimizer that you "
-        "pass to dj.asynchronous, or pass projection to dj.apam."
-    )
-    return with_hidden_model(tx, lambda _: advice)
 
 
 class _Plan:

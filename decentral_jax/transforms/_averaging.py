@@ -36,7 +36,6 @@ from decentral_jax.transforms._agreement import AgreementState
 from decentral_jax.transforms._checked import check_exchange, checked, states_in
 from decentral_jax.transforms._error_feedback import DetachedState
 from decentral_jax.transforms._fragments import Fragment, check_rows, check_turns
-from decentral_jax.transforms._late_changes import with_check_of_delay
 from decentral_jax.transforms._outer_step import displacement, outer_step
 from decentral_jax.transforms._stacks import Elementwise, Stacks, on_leaves
 from decentral_jax.transforms._worker_shares import times_share
@@ -217,7 +216,6 @@ def average_parameters(
     blends = not isinstance(blend, float) or blend > 0
     may_adopt_whole = not isinstance(blend, float) or blend == 0
     plain = outer is None and not (delay or blends or exchange or displaced)
-    has_outer = outer is not None
     if outer is None:
         outer = optax.identity() if plain else Elementwise(*optax.sgd(1.0))
     check_optimizer("outer", outer)
@@ -279,18 +277,14 @@ def average_parameters(
 
     name = "average_parameters" + " with exchange" * (exchange is not None)
     name += " with a topology" * (topology is not None)
-    averaging = checked(
+    return checked(
         name,
         init_fn,
         update_fn,
         active=exchange is None,
         weighted=topology is None,
         elementwise=True,
-        moves=True,
     )
-    if has_outer and exchange is not None:
-        return with_check_of_delay(averaging, outer, exchange, axis_name)
-    return averaging
 
 
 def _weight_of_worker(active: Any, worker_weight: Any) -> jax.Array | None:

@@ -19,13 +19,11 @@ from decentral_jax._core.checks import (
 )
 from decentral_jax._core.numbers import (
     PyTree,
-    mark_move,
     mark_one_start,
     with_dtypes_of,
 )
 from decentral_jax._exchange.axis import AxisName
 from decentral_jax._exchange.explicit import for_any_axes
-from decentral_jax.transforms._hidden_models import warn_after_hidden_model
 from decentral_jax.transforms._stacks import on_leaves, on_stacks
 
 
@@ -41,7 +39,6 @@ def checked(
     weighted: bool = False,
     allows_complex: bool = False,
     elementwise: bool = False,
-    moves: bool = False,
     equal_along: AxisName | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Constructs a transformation that checks what `init` and `update` receive.
@@ -51,8 +48,7 @@ def checked(
     `active` says that `update` accepts missing workers, and `weighted` says that it
     reads `worker_weight`. With `allows_complex`, arrays may be complex, and their
     shapes are not compared. If only gradients are averaged, `equal_along` names the
-    axis along which the workers' parameters must be equal. `moves` says that the
-    updates lead to an exchanged model, so that nothing may scale them.
+    axis along which the workers' parameters must be equal.
 
     `elementwise` says that all entries of the parameters are treated alike. Three parts
     of the transformation are exempt: an optimizer in `on_leaves`, whose state is the
@@ -77,7 +73,6 @@ def checked(
             check_nobody_missing(extra_args, name)
         if sends:
             check_weights_count(extra_args, name, weighted)
-            warn_after_hidden_model(name, updates)
         if ignores_weight:
             extra_args.pop("worker_weight", None)
         if needs_params:
@@ -92,10 +87,7 @@ def checked(
                 check_trees("params", params, expected)
             check_trees("updates", updates, expected)
         mark_one_start(params, equal_along)
-        updates, state = update_fn(updates, state, params, **extra_args)
-        if moves:
-            mark_move(updates)
-        return updates, state
+        return update_fn(updates, state, params, **extra_args)
 
     return for_any_axes(init, update)
 

@@ -140,7 +140,6 @@ def compressed_gossip(
         like="public",
         active=True,
         elementwise=not (compressor.whole_model or is_modified(compressor)),
-        moves=True,
     )
 
 

@@ -1,6 +1,5 @@
 """Error feedback: the error of a compressed update is added to the next update."""
 
-import functools
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple, get_args
 
@@ -42,7 +41,6 @@ from decentral_jax.compression._base import (
     selection_in,
     stacked_for,
 )
-from decentral_jax.transforms._hidden_models import with_hidden_model
 from decentral_jax.transforms._stacks import Elementwise, average_compressed
 
 __all__ = ["AveragedState", "DetachedState", "ResidualState", "error_feedback"]
@@ -249,24 +247,7 @@ def error_feedback(
     # A selection has one key per leaf, so it needs the leaves.
     takes_stacks = selection is None
     kind = Elementwise if takes_stacks else optax.GradientTransformationExtraArgs
-    tx = kind(*for_any_axes(init_fn, update_fn))
-    return with_hidden_model(tx, functools.partial(_advice_on_edits, detach))
-
-
-def _advice_on_edits(detach: float | jax.Array, state: Any) -> str | None:
-    """Returns what to tell if a later transformation changes the updates."""
-    if isinstance(state, ResidualState):
-        return None
-    # An implied residual takes in the change, which moves the shared model 1 / detach
-    # times as far. Above a factor of 2, each correction overshoots more than the last.
-    if not jax.tree.leaves(state.residual) and detach > 0.5:
-        return None
-    return (
-        "error feedback with a shared model, as in DEF. That model cannot "
-        "follow a later change of the updates, and can diverge: use dj.ef_sgd with its "
-        "default arguments, or pass detach=0.6 as a Python number, with period=1 and "
-        "float32 parameters, which keeps that model within about one step."
-    )
+    return kind(*for_any_axes(init_fn, update_fn))
 
 
 class _Rule(NamedTuple):

@@ -138,6 +138,4 @@ def error_reset(
         error = error if keeps_error else ()
         return updates, ErrorResetState(count, shared, error, (memory, reset_memory))
 
-    return checked(
-        "error_reset", init_fn, update_fn, like="shared", elementwise=True, moves=True
-    )
+    return checked("error_reset", init_fn, update_fn, like="shared", elementwise=True)

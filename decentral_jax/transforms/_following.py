@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from decentral_jax._core.checks import check_optimizer, require_params
+from decentral_jax._core.checks import as_transformation, require_params
 
 __all__ = ["FollowingState", "follow_exchanges"]
 
@@ -20,7 +20,7 @@ class FollowingState(NamedTuple):
 
 
 def follow_exchanges(
-    optimizer: optax.GradientTransformation,
+    optimizer: optax.GradientTransformation | optax.MultiSteps,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Lets an optimizer that holds a copy of the model accept what exchanges bring.
 
@@ -46,8 +46,7 @@ def follow_exchanges(
       >>> import decentral_jax as dj, optax
       >>> optimizer = dj.follow_exchanges(optax.contrib.schedule_free_adamw(1e-3))
     """
-    check_optimizer("optimizer", optimizer)
-    inner = optax.with_extra_args_support(optimizer)
+    inner = optax.with_extra_args_support(as_transformation("optimizer", optimizer))
 
     def init_fn(params):
         return FollowingState(jax.tree.map(jnp.copy, params), inner.init(params))

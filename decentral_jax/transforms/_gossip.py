@@ -106,7 +106,6 @@ def gossip(
         active=True,
         allows_complex=True,
         elementwise=True,
-        moves=True,
     )
 
 

@@ -6,7 +6,7 @@ an optimizer do not follow the factor, and so change their meaning: a weight dec
 is added to the gradient, and a threshold with which the gradient is compared.
 
 Where the program does something whose effect on the scale does not follow from these
-rules, the degree is unknown, and the result says so.
+rules, the degree is unknown, and the step counts as not proportional.
 """
 
 import enum
@@ -22,10 +22,8 @@ import numpy as np
 from jax.core import Tracer
 
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._programs.interpreter import Events, Interpreter, Rule, Sources
+from decentral_jax._programs.interpreter import Events, Interpreter, Rule
 from decentral_jax._programs.jaxprs import UNCHANGED, run_equation
-from decentral_jax.transforms._checked import states_in
-from decentral_jax.transforms._following import FollowingState
 
 # A smaller constant only keeps a divisor from being 0, and is no threshold.
 SMALLEST_THRESHOLD = 1e-4
@@ -48,18 +46,16 @@ class ScaleResponse(NamedTuple):
     """How an optimizer responds to scaled gradients."""
 
     has_threshold: bool
-    # The other fields have one entry per leaf. Whether the update has weight decay:
-    decays: list[bool]
-    # Whether that decay is added to the gradient, as opposed to AdamW's:
+    # For each leaf of the state, whether it reads the parameters, as a record of their
+    # norm or a moving average does:
+    records_params: list[bool]
+    # The other fields have one entry per leaf of the parameters. Whether a weight decay
+    # is added to the gradient, as opposed to AdamW's:
     adds_decay: list[bool]
-    # Whether the update or the state reads the parameters for anything but that decay:
+    # Whether the update reads the parameters for anything but that decay:
     reads_params: list[bool]
     # Whether the update is proportional to the gradient, as that of SGD is:
     is_linear: list[bool]
-    # Whether the update has no known degree, so that `is_linear` may be wrong:
-    has_unknown_degree: list[bool]
-    # Whether the update may have an added decay that `adds_decay` misses:
-    may_add_decay: list[bool]
 
 
 class _Use(enum.Flag):
@@ -67,8 +63,7 @@ class _Use(enum.Flag):
 
     NONE = 0
     SCALED = enum.auto()  # the value is proportional to them
-    DECAY = enum.auto()  # after a multiplication by a setting
-    ADDED = enum.auto()  # such a decay, added to a gradient
+    ADDED = enum.auto()  # times a setting, and added to a gradient
     OTHER = enum.auto()
 
 
@@ -159,7 +154,7 @@ def _uses_in(result: _Value, name: str, operands: Sequence[_Value]) -> _Use:
     if _Use.SCALED not in uses or name in LINEAR or name == "neg":
         return uses
     if name == "mul" and _Origin.SETTING in origins:
-        return uses | _Use.DECAY
+        return uses
     return uses & ~_Use.SCALED | _Use.OTHER
 
 
@@ -321,26 +316,10 @@ def scale_response(
         first = [_Value() if x.origin <= _Origin.STATE else unknown for x in held]
         results, events = follow(follow(first)[0][num_leaves:])
     steps = results[:num_leaves]
-
-    # The leaves of the parameters that a state reads, such as for a moving average.
-    inputs = [frozenset[int]()] * (num_leaves + num_states)
-    inputs += [frozenset([k]) for k in range(num_leaves)]
-    sources = Sources()(program, inputs)[0]
-    pairs = zip(results[num_leaves:], sources[num_leaves:], strict=True)
-    in_state = frozenset[int]().union(*(x for value, x in pairs if value.reads_params))
-    holds_model = bool(states_in(state, FollowingState))
-
-    def may_add_decay(step: _Value) -> bool:
-        # A decay of the optimizer's own model does not show as one of the parameters.
-        hides_decay = step.degree is None or (holds_model and step.degree == 1)
-        return step.reads_params and (hides_decay or step.origin == _Origin.POINT)
-
     return ScaleResponse(
         has_threshold=bool(events),
-        decays=[_Use.DECAY in x.uses for x in steps],
+        records_params=[x.reads_params for x in results[num_leaves:]],
         adds_decay=[_Use.ADDED in x.uses for x in steps],
-        reads_params=[x.reads_params or k in in_state for k, x in enumerate(steps)],
+        reads_params=[x.reads_params for x in steps],
         is_linear=[x.degree == 1 for x in steps],
-        has_unknown_degree=[x.degree is None for x in steps],
-        may_add_decay=[*map(may_add_decay, steps)],
     )

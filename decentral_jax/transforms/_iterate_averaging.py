@@ -9,15 +9,8 @@ import optax
 from decentral_jax._core.checks import check_interval
 from decentral_jax._core.numbers import cast_like, fitted, wide, wide_copy
 from decentral_jax.transforms._checked import checked
-from decentral_jax.transforms._hidden_models import with_hidden_model
 
 __all__ = ["IterateAveragingState", "iterate_averaging"]
-
-_ADVICE = (
-    "iterate_averaging, as in dj.sgd_ia, which undoes a later change of its updates, "
-    "so that its models can diverge: put iterate_averaging last in the chain. With "
-    "dj.sgd_ia, chain dj.project to the optimizer that you pass to it."
-)
 
 
 class IterateAveragingState(NamedTuple):
@@ -113,10 +106,9 @@ def iterate_averaging(
         updates = jax.tree.map(move, cast_like(target, params), params)
         return updates, IterateAveragingState(x, z)
 
-    tx = checked(
+    return checked(
         *("iterate_averaging", init_fn, update_fn),
         like="iterate",
         sends=False,
         elementwise=True,
     )
-    return with_hidden_model(tx, lambda _: _ADVICE)

@@ -33,7 +33,6 @@ class _Origin(NamedTuple):
     arrays: frozenset[object] = frozenset()  # arrays whose entries it depends on
     norms: frozenset[object] = frozenset()  # arrays of the latest norms in it
     is_joint: bool = False  # whether it depends on one norm of several arrays
-    is_mixed: bool = False  # or on any scalar of arrays that are split differently
     joined: tuple["_Origin", ...] = ()  # of a message of bytes, the arrays in it
 
     def may_be_packed(self) -> bool:
@@ -42,24 +41,14 @@ class _Origin(NamedTuple):
 
 
 class _Origins(Interpreter[_Origin]):
-    """Follows from which arrays and norms values are computed.
-
-    `splits` has the inner axes that split each array.
-    """
+    """Follows from which arrays and norms values are computed."""
 
     unknown = _Origin()
 
-    def __init__(self, splits: Sequence[frozenset[str]]):
-        super().__init__()
-        self._splits = splits
-
     def depends(self, values: Sequence[_Origin]) -> _Origin:
-        arrays, norms, joint, mixed, _ = zip(self.unknown, *values, strict=True)
+        arrays, norms, joint, _ = zip(self.unknown, *values, strict=True)
         return _Origin(
-            frozenset().union(*arrays),
-            frozenset().union(*norms),
-            any(joint),
-            any(mixed),
+            frozenset().union(*arrays), frozenset().union(*norms), any(joint)
         )
 
     def operation(self, eqn: Any) -> Rule:
@@ -81,11 +70,6 @@ class _Origins(Interpreter[_Origin]):
                 value = value._replace(is_joint=value.is_joint or different)
             elif name in PARTS and value.may_be_packed():
                 return [value._replace(arrays=frozenset([x])) for x in results]
-            # A scalar that is only taken out of a message combines nothing.
-            combines = different or name in REDUCTIONS
-            if combines and results and not results[0].aval.shape:
-                splits = {self._splits[x] for x in value.norms if isinstance(x, int)}
-                value = value._replace(is_mixed=value.is_mixed or len(splits) > 1)
             return [value] * len(results)
 
         def follow_bytes(values, events):
@@ -102,23 +86,18 @@ class _Origins(Interpreter[_Origin]):
         return follow_bytes if are_bytes else follow
 
 
-def find_joint_norms(
+def has_joint_norm(
     update: Callable[[PyTree, PyTree, PyTree], tuple[PyTree, PyTree]],
     updates: PyTree,
     state: PyTree,
     params: PyTree,
-    splits: Sequence[frozenset[str]],
-) -> tuple[bool, bool]:
-    """Returns whether any new update depends on one norm of several arrays.
-
-    The first result recognizes sums of norms. The second one recognizes any scalar, but
-    only of arrays with different `splits`, the inner axes that split each of them.
-    """
+) -> bool:
+    """Returns whether any new update depends on a sum of several arrays' norms."""
     program, shapes = jax.make_jaxpr(update, return_shape=True)(updates, state, params)
     # An array of the parameters and its update count as one.
     numbers = [_Origin(frozenset([i])) for i in range(len(jax.tree.leaves(updates)))]
     others = [_Origin()] * len(jax.tree.leaves(state))
     given = [*numbers, *others, *(numbers if params is not None else [])]
-    results, _ = _Origins(splits)(program, given)
+    results, _ = _Origins()(program, given)
     new = results[: len(jax.tree.leaves(shapes[0]))]
-    return any(x.is_joint for x in new), any(x.is_mixed for x in new)
+    return any(x.is_joint for x in new)

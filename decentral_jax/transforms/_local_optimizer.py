@@ -1,7 +1,6 @@
 """The local optimizer, which all named algorithms share."""
 
 import functools
-import logging
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -26,10 +25,8 @@ from decentral_jax.mixing import average
 from decentral_jax.topology import Topology, TopologySchedule
 from decentral_jax.transforms._checked import states_in
 from decentral_jax.transforms._guards import WAS_FINITE, as_guard_sees
+from decentral_jax.transforms._master_weights import warn_of_master_weights
 from decentral_jax.transforms._stacks import Elementwise
-from decentral_jax.transforms._undoing import warn_if_undoing
-
-logger = logging.getLogger(__name__)
 
 Optimizer = optax.GradientTransformationExtraArgs
 # What the first argument of a named algorithm may be: an optimizer, or the learning
@@ -68,7 +65,6 @@ def local_optimizer(
     calls_per_step: int = 1,
     alike: AxisName | None = None,
     alone: bool = False,
-    tracked: bool = False,
 ) -> Optimizer:
     """Returns the optimizer that each worker runs; a number or schedule is plain SGD.
 
@@ -78,20 +74,19 @@ def local_optimizer(
     `alike` is the worker axis if the optimizer gets equal gradients on all workers, and
     must take equal steps. `dj.Workers.spmd` then rejects a `value` that differs between
     workers, if the optimizer reads it, and `obj_fn` and `grad_fn` stand for the mean
-    loss and its gradient. With `alone`, nothing else moves the parameters. With
-    `tracked`, the optimizer gets an estimate of the workers' mean gradient.
+    loss and its gradient. With `alone`, nothing else moves the parameters.
     """
     inner = optax.with_extra_args_support(_as_optimizer(optimizer, calls_per_step))
-    needs_trial = not alone
+    needs_check = not alone
 
     def init_fn(params):
-        nonlocal needs_trial
+        nonlocal needs_check
         check_arrays("params", params)
         state = inner.init(params)
         check_base(state, alone=alone)
-        if needs_trial and jax.tree.leaves(params):
-            needs_trial = False
-            warn_if_undoing(inner, params)
+        if needs_check and jax.tree.leaves(params):
+            needs_check = False
+            warn_of_master_weights(inner, state, params)
         if states_in(state, optax.MultiStepsState):
             warn_once(MULTI_STEPS_INSIDE)
         return state
@@ -107,8 +102,6 @@ def local_optimizer(
             extra_args["obj_fn"] = with_gradients(extra_args["obj_fn"], average_all)
         if alike is not None and callable(extra_args.get("grad_fn")):
             extra_args["grad_fn"] = _averaged(extra_args["grad_fn"], alike)
-        if tracked and callable(extra_args.get("grad_fn")):
-            extra_args["grad_fn"] = _warning_if_called(extra_args["grad_fn"])
         update = functools.partial(inner.update, updates, state, params, **extra_args)
         value = extra_args.get("value")
         equal = alike is not None and isinstance(value, jax.Array)
@@ -149,21 +142,6 @@ def _averaged(grad_fn: Callable, axis_name: AxisName) -> Callable:
         return average(grad_fn(*args, **kwargs), axis_name=axis_name)
 
     return mean_gradient
-
-
-def _warning_if_called(grad_fn: Callable) -> Callable:
-    """Returns `grad_fn`, with a warning that its result bypasses gradient tracking."""
-
-    def untracked_gradient(*args: Any, **kwargs: Any) -> PyTree:
-        logger.warning(
-            "the optimizer calls grad_fn, as sam does, and these gradients bypass the "
-            "gradient tracking or drift correction, so workers with different data can "
-            "miss the optimum: pass an optimizer that needs no grad_fn, or use "
-            "dj.all_reduce_sgd."
-        )
-        return grad_fn(*args, **kwargs)
-
-    return untracked_gradient
 
 
 def _check_shapes(found: optax.Updates, updates: optax.Updates) -> None:

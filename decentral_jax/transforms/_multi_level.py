@@ -148,7 +148,7 @@ def multi_level(
         weight = jnp.asarray(table.size * table, float)[hub, worker]
         return updates, MultiLevelSharesState(count, weight, state.covers)
 
-    return checked("multi_level", init_fn, update_fn, elementwise=True, moves=True)
+    return checked("multi_level", init_fn, update_fn, elementwise=True)
 
 
 def _shares(

@@ -102,5 +102,4 @@ def multi_level_correction(
         *("multi_level_correction", init_fn, update_fn),
         like="correction",
         elementwise=True,
-        moves=True,
     )

@@ -13,7 +13,7 @@ import jax
 import optax
 from jax.sharding import PartitionSpec
 
-from decentral_jax._core.checks import check_optimizer, check_trees, warn_once
+from decentral_jax._core.checks import check_optimizer, check_trees
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._exchange.inner import (
     Specs,
@@ -25,7 +25,7 @@ from decentral_jax._exchange.inner import (
 from decentral_jax.transforms._accumulation import check_fits_in
 from decentral_jax.transforms._averaging import PeriodicAveragingState
 from decentral_jax.transforms._checked import states_in
-from decentral_jax.transforms._joint_norms import find_joint_norms
+from decentral_jax.transforms._joint_norms import has_joint_norm
 
 __all__ = ["sharded"]
 
@@ -112,18 +112,14 @@ def sharded(
         states = split.state_specs(inner.init)
         differ = any(len(reduced(x, split.sizes)) for x in jax.tree.leaves(split.specs))
         # A function, such as the loss of all parameters, cannot see a part of them.
-        functions = [name for name, x in extra_args.items() if callable(x)]
-        extra_args = {k: v for k, v in extra_args.items() if k not in functions}
+        extra_args = {k: x for k, x in extra_args.items() if not callable(x)}
 
         def update(updates, state, params, extra_args):
             with running_on_parts(split.specs, split.sizes):
                 apply = functools.partial(inner.update, **extra_args)
                 if differ:
-                    _check_norms(apply, updates, state, params, split)
-                results = apply(updates, state, params)
-                if functions:
-                    _warn_if_called(functions, apply, updates, state, params)
-                return results
+                    _check_norms(apply, updates, state, params)
+                return apply(updates, state, params)
 
         given = split.specs, states, None if params is None else split.specs
         return split.on_parts(update, (*given, PartitionSpec()), (split.specs, states))(
@@ -134,53 +130,15 @@ def sharded(
 
 
 def _check_norms(
-    update: Callable[..., Any],
-    updates: PyTree,
-    state: PyTree,
-    params: PyTree,
-    split: "_Split",
+    update: Callable[..., Any], updates: PyTree, state: PyTree, params: PyTree
 ) -> None:
     """Checks that an optimizer does not treat several arrays by one norm."""
-    splits = [
-        frozenset(n for entry in spec for n in names_in(entry) if split.sizes[n] > 1)
-        for spec in jax.tree.leaves(split.specs)
-    ]
-    is_joint, is_mixed = find_joint_norms(update, updates, state, params, splits)
-    if is_joint:
+    if has_joint_norm(update, updates, state, params):
         raise ValueError(
             "optimizer must not compute one norm of several arrays, as "
             "optax.clip_by_global_norm does: each device would get a "
             f"different norm, that of its parts. {CHAIN_FIRST}"
         )
-    if is_mixed:
-        warn_once(
-            "the optimizer in dj.sharded computes one number, such as a norm, from "
-            "arrays that are split differently: each device gets another number, and "
-            f"their copies of an unsplit array can move apart. {CHAIN_FIRST}"
-        )
-
-
-class _CalledError(Exception):
-    """Ends the trace of an optimizer that calls a function; holds its keyword."""
-
-
-def _warn_if_called(names: list[str], update: Callable[..., Any], *args: Any) -> None:
-    """Warns if an optimizer would call one of the functions that it does not get."""
-
-    def stand_in(name: str, /, *args: Any, **kwargs: Any) -> None:
-        raise _CalledError(name)
-
-    stand_ins = {name: functools.partial(stand_in, name) for name in names}
-    try:
-        jax.eval_shape(functools.partial(update, **stand_ins), *args)
-    except _CalledError as error:
-        warn_once(
-            f"dj.sharded passes no functions to its optimizer, which would call {error}"
-            ", and now runs without it: pass that function's result as an array, or "
-            "chain the transformation that calls it before dj.sharded."
-        )
-    except Exception:
-        return  # The optimizer refuses these keywords, so it does not miss them.
 
 
 def _fragments_in(state: PyTree) -> list[int]:

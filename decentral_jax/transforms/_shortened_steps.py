@@ -2,31 +2,33 @@
 
 import contextlib
 import functools
-from collections.abc import Callable
+import logging
+import operator
 from typing import Any
 
 import jax
 import optax
+from jax.extend.core import jaxpr_as_fun
 
 from decentral_jax._core.checks import check_trees
 from decentral_jax._core.numbers import PyTree, fitted
+from decentral_jax._programs.jaxprs import without_callbacks
 from decentral_jax.transforms._gradient_scale import ScaleResponse, scale_response
 from decentral_jax.transforms._local_optimizer import Optimizer
 
-Report = Callable[[ScaleResponse, optax.Params], None]
+logger = logging.getLogger(__name__)
 
 
 class ShortenedSteps:
     """Multiplies the steps of SGD by a factor, and leaves those of Adam as they are.
 
     It multiplies the gradients. A weight decay that the optimizer adds to them must be
-    multiplied, too, so the optimizer gets multiplied parameters if it reads them for
-    nothing else. `report` is told once what the optimizer is like.
+    multiplied, too, so the optimizer gets multiplied parameters if its step reads them
+    for nothing else. What its state records of them comes from the true ones.
     """
 
-    def __init__(self, optimizer: Optimizer, report: Report):
+    def __init__(self, optimizer: Optimizer):
         self._optimizer = optimizer
-        self._report = report
         self._responses: dict[Any, ScaleResponse] = {}  # by the parameters' structure
 
     def init(self, params: optax.Params) -> optax.OptState:
@@ -47,13 +49,22 @@ class ShortenedSteps:
         def update_fn(updates, state, params=None, **extra_args):
             check_trees("updates", updates)
             response = self._response(updates, state, params, **extra_args)
-            leaves, structure = jax.tree.flatten(params)
-            cases = zip(leaves, response.adds_decay, response.reads_params, strict=True)
-            params = structure.unflatten(
-                times(x) if adds and not reads else x for x, adds, reads in cases
-            )
             updates = jax.tree.map(times, updates)
-            return self._optimizer.update(updates, state, params, **extra_args)
+            update = functools.partial(
+                self._optimizer.update, updates, state, **extra_args
+            )
+            cases = zip(response.adds_decay, response.reads_params, strict=True)
+            is_scaled = [adds and not reads for adds, reads in cases]
+            if not any(is_scaled):
+                return update(params)
+            scaled = [times(x) for x in jax.tree.leaves(params)]
+            steps, new_state = update(_replaced(params, scaled, is_scaled))
+            if any(response.records_params):
+                # The compiler keeps only the records of this second update.
+                program = jax.make_jaxpr(lambda: update(params)[1])()
+                records = jaxpr_as_fun(without_callbacks(program))()
+                new_state = _replaced(new_state, records, response.records_params)
+            return steps, new_state
 
         return optax.GradientTransformationExtraArgs(self.init, update_fn)
 
@@ -68,5 +79,31 @@ class ShortenedSteps:
         if structure not in self._responses:
             update = functools.partial(self._optimizer.update, **extra_args)
             self._responses[structure] = scale_response(update, updates, state, params)
-            self._report(self._responses[structure], params)
+            _warn_of_limits(self._responses[structure])
         return self._responses[structure]
+
+
+def _replaced(tree: PyTree, others: list[Any], is_replaced: list[bool]) -> PyTree:
+    """Returns a tree with other values in some of its leaves."""
+    leaves, structure = jax.tree.flatten(tree)
+    cases = zip(leaves, others, is_replaced, strict=True)
+    return structure.unflatten(new if replaces else old for old, new, replaces in cases)
+
+
+def _warn_of_limits(response: ScaleResponse) -> None:
+    """Names the parts of an optimizer whose meaning the factor changes."""
+    if any(map(operator.and_, response.adds_decay, response.reads_params)):
+        logger.warning(
+            "dj.send_less divides gradients by up to the number of workers before this "
+            "optimizer adds its weight decay, which makes the decay that much "
+            "stronger: add the decay first, as in "
+            "optax.chain(optax.add_decayed_weights(5e-4), dj.send_less(...))."
+        )
+    if response.has_threshold:
+        logger.warning(
+            "dj.send_less divides gradients by up to the number of workers before this "
+            "optimizer compares them with a threshold, as clipping does, which makes "
+            "the threshold that much higher. To clip each worker's gradient at the "
+            "threshold itself, clip first, as in "
+            "optax.chain(optax.clip_by_global_norm(1.0), dj.send_less(...))."
+        )

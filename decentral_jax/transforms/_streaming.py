@@ -205,9 +205,7 @@ def stream_changes(
         (updates,) = axis.switch_in_turn(stride, [(delay, arrive)], count, updates)
         return updates, state._replace(count=count)
 
-    return checked(
-        "stream_changes", init_fn, update_fn, like="common", weighted=True, moves=True
-    )
+    return checked("stream_changes", init_fn, update_fn, like="common", weighted=True)
 
 
 def _stride(period: int, fragments: int, delay: int) -> int:

@@ -3,10 +3,8 @@
 import dataclasses
 import functools
 import inspect
-import logging
 import math
 import types
-import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Self
 
@@ -19,8 +17,6 @@ from decentral_jax._core.checks import check_arrays, check_leading_axes
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.wording import counted
 from decentral_jax.workers._layout import Layout
-
-logger = logging.getLogger(__name__)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -243,30 +239,3 @@ def reads_nothing(fn: Callable[..., Any]) -> bool:
         return False
     wrapped = getattr(fn, "__wrapped__", None)
     return fn.__closure__ is None if wrapped is None else reads_nothing(wrapped)
-
-
-def count_call(fn: Callable[..., Any]) -> None:
-    """Counts the calls of `spmd` with a function, and says so if there are many.
-
-    Each of them compiles the function, because what it reads may have changed. In a
-    loop, this may take longer than the computation.
-    """
-    # Lambdas, methods, and partials are new objects in every call. Their code is not.
-    function = inspect.unwrap(getattr(fn, "func", fn))
-    code = getattr(function, "__code__", None)
-    if code is None:
-        return
-    _calls[code] = _calls.get(code, 0) + 1
-    if _calls[code] == MANY_CALLS:
-        logger.warning(
-            "spmd has been called %d times with %s, and compiles it each time: call it "
-            "once, before the loop, and pass to the result what changes. Name what all "
-            "workers share in shared_argnames.",
-            MANY_CALLS,
-            getattr(function, "__qualname__", "a function"),
-        )
-
-
-# Calls of `spmd` with one function after which a message names the remedy.
-MANY_CALLS = 10
-_calls: weakref.WeakKeyDictionary[types.CodeType, int] = weakref.WeakKeyDictionary()

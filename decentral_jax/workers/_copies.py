@@ -2,7 +2,6 @@
 
 import functools
 import hashlib
-import logging
 import math
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -14,11 +13,11 @@ from jax.core import Tracer
 from jax.experimental import multihost_utils
 from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
+from decentral_jax._core.checks import warn_once
 from decentral_jax._core.jax_private import inside_jit
 from decentral_jax._core.keys import is_key, unwrap_keys, wrap_keys
 from decentral_jax._core.nnx import (
     models_beside_optimizers,
-    outermost,
     tie_in_modules,
     tie_in_one_module,
 )
@@ -29,8 +28,6 @@ from decentral_jax._exchange.inner import Specs, names_in, present_spec
 from decentral_jax.processes._agreement import agree
 from decentral_jax.processes._watch import calls
 from decentral_jax.workers._layout import Layout
-
-logger = logging.getLogger(__name__)
 
 
 def copies_of(tree: PyTree, layout: Layout, specs: Specs) -> PyTree:
@@ -119,23 +116,18 @@ def check_ties(tree: PyTree) -> None:
     if tie := tie_in_modules(tree):
         if inside := tie_in_one_module(tree):
             raise ValueError(f"{inside}.")
-        _report_once(TWO_VARIABLES, tie)
+        warn_once(TWO_VARIABLES, tie)
 
 
 def report_copies(tree: PyTree) -> None:
     """Logs what goes wrong if all workers get copies, once for each place.
 
-    - Numbers that Equinox modules hold become arrays, but a size must stay a number.
     - `nnx.ModelAndOptimizer` updates its own copy of the model.
     - Some algorithms keep states whose sum over workers means something. Copies of a
       new one are right, because it is zero.
     """
-    for path, module in outermost(tree, "Module", "equinox"):
-        for place, x in jax.tree.leaves_with_path(module):
-            if isinstance(x, int | float):
-                _report_once(NUMBER, jax.tree_util.keystr((*path, *place)))
     for paths in models_beside_optimizers(tree):
-        _report_once(TWO_MODELS, *map(jax.tree_util.keystr, paths))
+        warn_once(TWO_MODELS, *map(jax.tree_util.keystr, paths))
 
     def is_joint(node):
         return told(node, "joint")
@@ -146,7 +138,7 @@ def report_copies(tree: PyTree) -> None:
             node.count, "is_fully_addressable", True
         )
         if known and np.any(np.asarray(node.count)):
-            _report_once(EQUAL_STATES, type(node).__name__)
+            warn_once(EQUAL_STATES, type(node).__name__)
 
 
 def _report_lost_splits(tree: PyTree, axes: int, layout: Layout) -> None:
@@ -166,7 +158,7 @@ def _report_lost_splits(tree: PyTree, axes: int, layout: Layout) -> None:
             before += held * x.dtype.itemsize
             after += needed * x.dtype.itemsize
     if places:
-        _report_once(LOST_SPLIT, first_of(places), after, before, str(layout.inner))
+        warn_once(LOST_SPLIT, first_of(places), after, before, str(layout.inner))
 
 
 def first_of(places: Sequence[str]) -> str:
@@ -175,11 +167,6 @@ def first_of(places: Sequence[str]) -> str:
     return places[0] + f" and {counted(others, 'other array')}" * bool(others)
 
 
-NUMBER = (
-    "the number at %s of an Equinox module becomes an array, which fails where the "
-    "model needs a number, such as a size: call model, static = eqx.partition(model, "
-    "eqx.is_array) first, and eqx.combine(model, static) in the loss"
-)
 TWO_MODELS = (
     "the model at %s and that of the optimizer at %s become two, and only the "
     "optimizer's will be trained: create nnx.Optimizer(model, tx, wrt=nnx.Param), and "
@@ -198,7 +185,6 @@ EQUAL_STATES = (
     "belong together: training would end at a different point. Save and restore those "
     "of all workers with dj.checkpoints.Checkpoints, or start with tx.init(params)"
 )
-_report_once = functools.cache(logger.warning)
 
 
 def parts_of(

@@ -4,7 +4,6 @@ import dataclasses
 import functools
 import hashlib
 import inspect
-import logging
 import math
 import types
 from collections.abc import Callable, Hashable, Mapping
@@ -16,6 +15,7 @@ from jax.core import Tracer
 from jax.sharding import AxisType
 from jax.stages import Wrapped
 
+from decentral_jax._core.checks import warn_once
 from decentral_jax._core.jax_private import inside_jit
 from decentral_jax._core.nnx import first_tie, tie_in_modules, variables_of
 from decentral_jax._core.numbers import PyTree
@@ -30,18 +30,11 @@ from decentral_jax.workers._stages import InPlaceStage
 from decentral_jax.workers._starts import Starts
 from decentral_jax.workers._tracing import trace_one_worker
 
-logger = logging.getLogger(__name__)
-
 P = ParamSpec("P")
 R = TypeVar("R")
 
 # In place of the sharding of an argument that is not on the workers' devices.
 UNKNOWN = object()
-
-
-@functools.cache
-def _warn_once(message: str) -> None:
-    logger.warning("%s", message)
 
 
 class _Program(NamedTuple):
@@ -160,7 +153,7 @@ class Spmd(Generic[P, R]):
             if self._in_place:
                 raise ValueError(f"{first_tie([((), named)])}.")
             if tie := tie_in_modules(named):
-                _warn_once(tie)
+                warn_once(tie)
         return variables
 
     def __get__(self, instance: Any, owner: Any = None) -> Any:

@@ -1,10 +1,9 @@
-"""Reports workers that start from different models, or equal PRNG keys, by mistake.
+"""Reports workers that start from different models by mistake.
 
 The first call of a step compares two kinds of arguments: the parameters of an algorithm
 that would never bring the models together, and what `replicate` has returned in several
 processes. Each worker reduces each such array to two numbers, and only these are sent.
-It also compares the keys from which the step draws random numbers, and the counters
-that decide whether it communicates. The step's own program does not change.
+The step's own program does not change.
 """
 
 import functools
@@ -18,12 +17,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
-from decentral_jax._core.keys import is_key
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._core.states import is_optimizer_state
 from decentral_jax._exchange.equal_leaves import scrambled
 from decentral_jax._programs.copies import Start, marked_starts
-from decentral_jax._programs.draws import common_draws
 from decentral_jax.processes._agreement import agrees
 from decentral_jax.workers._arguments import Arguments
 from decentral_jax.workers._copies import first_of, gathered
@@ -43,18 +39,6 @@ DIFFERENT_STARTS = (
     "gradients or changes, so that it never removes this difference: start all workers "
     "from one model with workers.replicate, or use an algorithm that averages models, "
     "such as dj.d_psgd, or dj.local_sgd without wire_dtype"
-)
-DIFFERENT_COUNTERS = (
-    "the workers have different values of %s, which decides whether, or with whom, "
-    "they communicate: they can wait for each other forever, or get wrong results. "
-    "Pass equal values, or make the condition equal in the step, as in "
-    "dj.average(flag.astype(jnp.float32)) == 1"
-)
-EQUAL_KEYS = (
-    "all workers have the same PRNG key at %s, and the step draws the same numbers "
-    "from it on each, such as dropout masks: give each worker its own key with "
-    "jax.random.fold_in(key, dj.worker_index()), or name the key in shared_argnames of "
-    "spmd if equal numbers are meant"
 )
 
 # Relative difference that counts as rounding, unless the dtype rounds more coarsely.
@@ -77,28 +61,6 @@ def _is_known_float(x: object) -> bool:
     return jnp.issubdtype(x.dtype, jnp.inexact)
 
 
-def _is_known_discrete(x: object) -> bool:
-    """Returns whether a leaf holds integers, Booleans, or keys that can be read."""
-    return isinstance(x, jax.Array | np.ndarray) and not _is_known_float(x)
-
-
-def _positions_of_keys(tree: PyTree) -> set[int]:
-    """Returns the positions of the leaves that may be PRNG keys, typed or raw.
-
-    Those of optimizers are left out: on averaged gradients, their noise must be equal.
-    """
-    keys, position = set(), 0
-    for node in jax.tree.leaves(tree, is_leaf=is_optimizer_state):
-        if is_optimizer_state(node):
-            position += len(jax.tree.leaves(node))
-            continue
-        is_raw = jnp.result_type(node) == np.uint32 and jnp.shape(node)[-1:] == (2,)
-        if is_raw or is_key(node):
-            keys.add(position)
-        position += 1
-    return keys
-
-
 class Starts:
     """What the last traced program of a step demands of the workers' own arguments."""
 
@@ -106,53 +68,15 @@ class Starts:
         self._arguments = arguments
         self._structure: Any = None
         self._marked: Collection[Start] = ()
-        self._deciding: frozenset[int] = frozenset()
-        self._keys: set[int] = set()
-        self._draws: list[frozenset[int]] = []
 
     def note(self, traced: OneWorker, own: PyTree) -> None:
         """Takes the program of one worker, whose first arguments are `own`."""
         self._structure = jax.tree.structure(own)
         self._marked = marked_starts(traced.closed)
-        self._deciding = traced.deciding
-        self._keys = _positions_of_keys(own)
-        self._draws = common_draws(traced.closed) if self._keys else []
 
     def compare(self, own: PyTree) -> None:
-        """Warns of wrong starting values. All processes must make this call."""
+        """Warns of models that differ, and should not. All processes must call it."""
         leaves, structure = jax.tree.flatten(own)
-        self._compare_models(leaves, structure)
-        if structure == self._structure:
-            self._compare_counters(leaves, structure)
-            self._compare_keys(leaves, structure)
-
-    def _compare_counters(self, leaves: list[Any], structure: Any) -> None:
-        """Warns if what `check_lockstep` assumes of the counters does not hold."""
-        counters = {i for i in self._deciding if _is_known_discrete(leaves[i])}
-        if different := counters - self._equal(leaves, counters):
-            logger.warning(DIFFERENT_COUNTERS, self._names(structure, different))
-
-    def _compare_keys(self, leaves: list[Any], structure: Any) -> None:
-        """Warns of keys from which all workers draw the same numbers."""
-        # Shared arguments come after the workers' own, and are equal anyway.
-        own = frozenset(range(len(leaves)))
-        draws = [sources & own for sources in self._draws if sources & self._keys]
-        # A key that depends on the model or on a batch is taken to differ.
-        draws = [x for x in draws if all(_is_known_discrete(leaves[i]) for i in x)]
-        equal = self._equal(leaves, frozenset[int]().union(*draws))
-        if keys := {i for x in draws if x <= equal for i in x & self._keys}:
-            logger.warning(EQUAL_KEYS, self._names(structure, keys))
-
-    def _equal(self, leaves: list[Any], numbers: Collection[int]) -> set[int]:
-        """Returns those of the numbers whose leaves are equal on all workers."""
-        # The user's guard is about the arrays of the computation.
-        with jax.transfer_guard("allow"):
-            arrays = gathered({i: leaves[i] for i in numbers})
-        first = (0,) * len(self._arguments.layout.shape)
-        return {i for i, x in arrays.items() if (x == x[first]).all()}
-
-    def _compare_models(self, leaves: list[Any], structure: Any) -> None:
-        """Warns of floating-point arguments that differ, and should not."""
         layout = self._arguments.layout
         floats = [i for i, x in enumerate(leaves) if _is_known_float(x)]
         copies = [i for i in floats if id(leaves[i]) in _copies]

@@ -7,20 +7,12 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import jaxpr_as_fun
 
-from decentral_jax._core.checks import warn_once
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._programs.copies import contents_of_results, is_given, scales_move
+from decentral_jax._programs.copies import contents_of_results, is_given
 from decentral_jax._programs.lockstep import check_lockstep
 from decentral_jax.workers._arguments import Arguments
 from decentral_jax.workers._default_changes import DefaultChanges
 from decentral_jax.workers._in_place import Changes, InPlace
-
-SCALED_MOVE = (
-    "the step multiplies an algorithm's updates by a factor, as a learning rate after "
-    "it in optax.chain does. These updates also hold the move to the exchanged model, "
-    "so the workers stay apart: chain that part into the optimizer that you pass to "
-    "the algorithm, as in dj.send_less(optax.chain(optimizer, scaling), ...)."
-)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -29,7 +21,6 @@ class OneWorker:
 
     closed: Any  # closed jaxpr
     structure: Any  # structure of the results
-    deciding: frozenset[int]  # positions of own arguments that decide about collectives
 
     def __call__(self, own: PyTree, shared: PyTree) -> PyTree:
         leaves = jax.tree.leaves((own, shared))
@@ -100,13 +91,11 @@ def trace_one_worker(
     if outputs.trained:
         outvars = [closed.jaxpr.outvars[i] for i in chosen]
         closed = closed.replace(jaxpr=closed.jaxpr.replace(outvars=outvars))
-    if scales_move(closed):
-        warn_once(SCALED_MOVE)
     num_own = len(jax.tree.leaves(own))
     numbered = tree.unflatten(range(tree.num_leaves))
     paths = [path for path, _ in jax.tree.leaves_with_path(numbered)]
     axes = arguments.layout.bound_axes
-    is_own, deciding = check_lockstep(closed, num_own, paths, axes)
+    is_own = check_lockstep(closed, num_own, paths, axes)
     if isinstance(numbered, InPlace):
         for number, positions in numbered.shared.items():
             if any(is_own[i] for i in jax.tree.leaves(positions)):
@@ -116,4 +105,4 @@ def trace_one_worker(
                     "out of shared_argnames, or change it only by means of all "
                     "workers, from dj.average."
                 )
-    return OneWorker(closed, tree, deciding)
+    return OneWorker(closed, tree)

@@ -3,7 +3,6 @@
 import copy
 import dataclasses
 import functools
-import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -19,7 +18,7 @@ from decentral_jax._exchange.axis import AxisName
 from decentral_jax._exchange.inner import Specs, check_inner
 from decentral_jax.processes._agreement import check_initialized
 from decentral_jax.topology import AnyTopology, check_topology
-from decentral_jax.workers._arguments import Arguments, count_call, reads_nothing
+from decentral_jax.workers._arguments import Arguments, reads_nothing
 from decentral_jax.workers._copies import (
     check_ties,
     copies_of,
@@ -39,13 +38,6 @@ from decentral_jax.workers._placement import device_groups
 from decentral_jax.workers._spmd import P, R, Spmd
 from decentral_jax.workers._starts import remember_copies
 
-logger = logging.getLogger(__name__)
-
-AUTO_COPY = (
-    "the workers get a copy of the mesh with Auto axes, so that out_sharding fails in "
-    "the step, and its results do not fit jax.set_mesh(mesh): pass explicit=True to "
-    "keep the mesh, or explicit=False and call jax.set_mesh(workers.mesh)"
-)
 # Options of XLA by platform. On TPU, at most five permutes are under way by default,
 # and a sixth one waits for them.
 OPTIONS = {"tpu": {"xla_max_concurrent_async_collective_permutes": 64}}
@@ -79,8 +71,7 @@ class Workers:
       explicit: Pass True if your step uses JAX's explicit sharding, such as
         `out_sharding`. A mesh that you pass then keeps its axis types, and a new mesh
         has only Explicit axes. With False or None, `workers.mesh` has only Auto axes,
-        and may be a copy of your mesh. With None, you get a warning if you have set an
-        original with Explicit axes by `jax.set_mesh`.
+        and may be a copy of your mesh. Pass `workers.mesh` to `jax.set_mesh`.
 
     Attributes:
       axis_name: Name of the worker axis, to pass to algorithms and transformations. It
@@ -162,9 +153,6 @@ class Workers:
         if isinstance(shape, Mesh):
             spec = PartitionSpec(*names)
             mesh = shape if explicit else with_auto_axes(shape)
-            is_set = shape.abstract_mesh == jax.sharding.get_abstract_mesh()
-            if explicit is None and is_set and mesh != shape:
-                logger.warning(AUTO_COPY)
             self._place(Layout(sizes, self.inner, mesh, spec, {}))
         else:
             kind = AxisType.Explicit if explicit else AxisType.Auto
@@ -191,8 +179,7 @@ class Workers:
 
         If the tree holds a PRNG key, all workers get the same key. To give each worker
         its own random numbers, call
-        `jax.random.fold_in(key, dj.worker_index(workers.axis_name))` in the step. The
-        first call of a step warns if it draws the same numbers on all workers.
+        `jax.random.fold_in(key, dj.worker_index(workers.axis_name))` in the step.
 
         With several processes, each one copies its own tree to its own workers, so all
         must pass equal values. The first call of a step warns if they have not.
@@ -371,10 +358,10 @@ class Workers:
 
         All workers must communicate in the same steps, so a worker's own data must not
         decide whether it does. The first call checks this rule. Integer and Boolean
-        scalars among the arguments may decide, and only that call compares them. It
-        also warns if the workers start from different parameters that their algorithm
-        would never bring together. :doc:`/reference/steps` has the details of these
-        checks, of `in_place` and `specialize`, and of the results' shardings.
+        scalars among the arguments may decide, so keep them equal. That call also warns
+        if the workers start from different parameters that their algorithm would never
+        bring together. :doc:`/reference/steps` has the details of these checks, of
+        `in_place` and `specialize`, and of the results' shardings.
 
         Args:
           fn: A function that takes and returns one worker's pytrees. It communicates
@@ -464,7 +451,6 @@ class Workers:
         # compiled program.
         if reads_nothing(fn):
             return self._once(*setting)
-        count_call(fn)
         return Spmd(*setting)
 
 

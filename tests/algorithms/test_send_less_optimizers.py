@@ -2,7 +2,6 @@
 
 import functools
 import inspect
-import logging
 
 import jax
 import jax.ad_checkpoint
@@ -12,10 +11,9 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from decentral_jax.algorithms._send_less_warnings import warn_of_limits
 from decentral_jax.transforms._gradient_scale import scale_response
 from decentral_jax.transforms._shortened_steps import ShortenedSteps
-from tests.support.optax_optimizers import OPTIMIZERS, initial_params
+from tests.support.optax_optimizers import MOVING_AVERAGE, OPTIMIZERS, initial_params
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -90,13 +88,6 @@ def test_sgd_with_weight_decay_reaches_the_optimum():
 
 
 SCHEDULE_FREE = functools.partial(optax.contrib.schedule_free_sgd, 0.1)
-AVERAGE = optax.GradientTransformation(
-    optax.tree.zeros_like,
-    lambda updates, state, params: (
-        updates,
-        optax.incremental_update(params, state, 1),
-    ),
-)
 # Words of the warning, the optimizer, and the algorithm that the warning advises.
 WARNED = {
     "clipping": (
@@ -119,16 +110,6 @@ WARNED = {
         optax.lars(0.1, weight_decay=0.5),
         lambda: optax.chain(DECAY, send_less(optax.lars(0.1))),
     ),
-    "a penalty without a factor": (
-        "cannot tell whether this optimizer then adds a weight decay",
-        optax.chain(optax.stateless_with_tree_map(jnp.add), SGD),
-        lambda: optax.chain(optax.stateless_with_tree_map(jnp.add), send_less(SGD)),
-    ),
-    "an average of the weights": (
-        "add the decay first",
-        optax.chain(DECAY, SGD, AVERAGE),
-        lambda: optax.chain(DECAY, send_less(optax.chain(SGD, AVERAGE))),
-    ),
 }
 
 
@@ -146,24 +127,30 @@ def test_init_warns_once_and_the_remedy_is_silent(name, caplog):
     assert len(caplog.messages) == 1
 
 
-@pytest.mark.slow
-def test_the_state_of_an_optimizer_gets_the_parameters_as_they_are():
-    tx = send_less(optax.chain(DECAY, SGD, AVERAGE))
+@pytest.mark.quick
+@pytest.mark.parametrize("is_guarded", [False, True])
+@pytest.mark.parametrize("ordered", [False, True])
+def test_records_of_the_parameters_are_true_and_change_no_step(
+    is_guarded, ordered, caplog
+):
+    calls = []
 
-    def step(params):
-        return tx.update(params, tx.init(params), params)[1][1][-1]
+    def record_norm(updates, state, params):
+        jax.debug.callback(lambda: calls.append(1), ordered=ordered)
+        return updates, jnp.linalg.norm(params)
 
-    average = jax.vmap(step, axis_name="workers")(jnp.full((N, 2), 3.0))
-    np.testing.assert_array_equal(average, 3)
-
-
-@pytest.mark.parametrize("name", ["embedding", "kernel"])
-def test_the_name_of_a_decayed_array_does_not_matter(name, caplog):
-    caplog.set_level(logging.INFO, "decentral_jax")
-    send_less(ADAMW).init({name: jnp.ones((3, 2))})
-    (record,) = caplog.records
-    assert record.levelno == logging.INFO
-    assert "cannot tell whether a decayed array has rows" in record.message
+    recording = optax.GradientTransformation(lambda _: jnp.zeros([]), record_norm)
+    optimizer = optax.chain(DECAY, SGD, recording, MOVING_AVERAGE)
+    tx = ShortenedSteps(
+        optax.apply_if_finite(optimizer, 3) if is_guarded else optimizer
+    )
+    params = jnp.array([3.0, 4.0])
+    steps, state = jax.jit(tx.by(1 / N).update)(params, tx.init(params), params)
+    *_, momentum, norm, average = jax.tree.leaves(state)
+    np.testing.assert_allclose([-10 * steps, momentum], [1.5 * params / N] * 2, 1e-6)
+    np.testing.assert_allclose([norm, *average], [5, 3, 4], 1e-6)
+    jax.effects_barrier()
+    assert (len(calls), caplog.messages) == (1, [])
 
 
 def constrained(x):
@@ -188,18 +175,11 @@ SPELLINGS = {
     "transform": lambda g, p: jnp.fft.irfft(jnp.fft.rfft(g), 2) + 0.5 * p,
     "running sum": lambda g, p: jnp.cumsum(g) + 0.5 * p,
     "centralization": lambda g, p: g - g.mean() + 0.5 * p,
-    "division": lambda g, p: g + p / 2,
-    "no factor": lambda g, p: g + p,
     "difference": lambda g, p: g - -0.5 * p,
-    "mask": lambda g, p: g + jnp.where(jnp.arange(2) > 0, 0.5 * p, 0),
     "nan_to_num": lambda g, p: jnp.nan_to_num(g) + 0.5 * p,
-    "sorting": lambda g, p: jnp.sort(g)[::-1] + 0.5 * p,
-    "logarithms": lambda g, p: jnp.sign(g) * jnp.exp(jnp.log(abs(g))) + 0.5 * p,
     "loop": lambda g, p: jax.lax.map(lambda x: x[0] + 0.5 * x[1], (g, p)),
     "branch": lambda g, p: jax.lax.cond(p[0] > 0, lambda: g, lambda: -g) + 0.5 * p,
 }
-# All others must be read.
-MAY_BE_UNCLEAR = "division", "no factor", "mask", "sorting", "logarithms", "branch"
 
 
 def barrier(g, p):
@@ -209,25 +189,15 @@ def barrier(g, p):
 
 @pytest.mark.quick
 @pytest.mark.parametrize("name", SPELLINGS)
-def test_each_spelling_of_a_decay_is_read_or_named(name, caplog):
+def test_each_spelling_of_a_decay_is_read(name, caplog):
     optimizer = optax.chain(optax.stateless(SPELLINGS[name]), SGD)
     grads, params = jnp.array([3.0, -0.3]), jnp.array([1.0, 1.0])
-    tx = ShortenedSteps(optax.with_extra_args_support(optimizer), warn_of_limits)
+    tx = ShortenedSteps(optax.with_extra_args_support(optimizer))
     found, _ = jax.jit(tx.by(1 / N).update)(grads, tx.init(params), params)
-    if name in MAY_BE_UNCLEAR and "add the decay first" in caplog.text:
-        return
     expected, _ = jax.jit(optimizer.update)(grads, optimizer.init(params), params)
     np.testing.assert_allclose(found, expected / N, rtol=1e-5)
     assert tx.linear_leaves(params) == [True]
     assert not caplog.messages
-
-
-def test_streaming_says_if_it_cannot_tell_sgd_from_adam(caplog):
-    optimizer = optax.chain(optax.stateless(lambda g, _: jnp.sort(g)), SGD)
-    send_less(optimizer).init(jnp.ones(2))
-    assert not caplog.messages
-    send_less(optimizer, streaming=True).init(jnp.ones(2))
-    assert "cannot tell whether this optimizer's steps grow" in caplog.text
 
 
 def test_an_optimizer_that_needs_arguments_is_examined_in_its_first_step(caplog):

@@ -484,29 +484,6 @@ def test_a_gradient_function_gives_the_mean_gradient():
     np.testing.assert_allclose(found, [*expected] * 2, rtol=1e-6)
 
 
-@pytest.mark.parametrize("name", ["dsgt", "detag", "beer"])
-def test_a_gradient_function_that_bypasses_tracking_is_reported(name, caplog):
-    options = {
-        "detag": {"rounds": 1},
-        "beer": {"compressor": dj.compression.sign(), "consensus_rate": 0.1},
-    }.get(name, {})
-    targets = jax.ShapeDtypeStruct((8, 3), jnp.float32)
-    for base, is_reported in ((sgd(), False), (OPAQUE_SAM, True)):
-        tx = getattr(dj, name)(base, RING, **options)
-        jax.eval_shape(functools.partial(sam_step, tx), targets)
-        assert ("bypass the gradient tracking" in caplog.text) == is_reported
-
-
-@pytest.mark.parametrize("different_data", [True, False])
-def test_a_gradient_function_that_bypasses_the_drift_correction_is_reported(
-    different_data, caplog
-):
-    tx = dj.send_less(OPAQUE_SAM, ratio=30, num_steps=8, different_data=different_data)
-    targets = jax.ShapeDtypeStruct((8, 3), jnp.float32)
-    jax.eval_shape(functools.partial(sam_step, tx), targets)
-    assert ("these gradients bypass" in caplog.text) == different_data
-
-
 @pytest.mark.quick
 @pytest.mark.parametrize("name", LINE_SEARCHES)
 @pytest.mark.parametrize("algorithm", ALONE | TOGETHER)

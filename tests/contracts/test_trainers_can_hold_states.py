@@ -26,22 +26,6 @@ def test_every_leaf_and_every_variable_of_a_state_is_an_array(name):
     jax.tree.map(lambda *_: None, state, nnx.get_partition_spec(state))
 
 
-def test_an_axis_of_size_1_without_workers_is_reported(caplog):
-    """MaxText sets this option."""
-    option = "jax_remove_size_one_mesh_axis_from_type"
-    jax.config.update(option, True)
-    try:
-        with jax.set_mesh(jax.make_mesh((1, 2), ("lonely", "fsdp"))):
-            jax.jit(lambda x: dj.average(x, "lonely"))(1.0)
-    except ValueError as error:  # in earlier versions of JAX
-        message = str(error)
-    else:
-        message = caplog.text
-    finally:
-        jax.config.update(option, False)
-    assert "dj.sites.trainers" in message
-
-
 def test_messages_name_a_way_for_trainers():
     class KerasOptimizer:
         apply_gradients = None

@@ -174,12 +174,6 @@ def test_equinox(caplog):
     one = eqx.combine(workers.model(state[1], state[0]), static)
     check(jax.vmap(one)(X), jax.vmap(expected)(X))
 
-    class Sized(eqx.Module):
-        size: int
-
-    workers.replicate({"net": Sized(3)})
-    assert "number at ['net'].size of an Equinox module" in caplog.text
-
 
 def test_model_and_optimizer():
     def step(state, x, y, updated=True):
@@ -216,6 +210,7 @@ def run(program, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_warnings")
 def test_the_nnx_program_learns_before_and_after(capsys, standard_promotion):
     """The untrained model has a loss of about 17."""
     program = marked("converted-nnx-program")

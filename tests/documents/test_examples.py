@@ -12,6 +12,8 @@ import decentral_jax as dj
 from benchmarks.support.examples import load
 from decentral_jax.algorithms import _send_less
 
+pytestmark = pytest.mark.usefixtures("no_warnings")
+
 # Bounds on what `main` returns, for each program in docs/examples. The fastest programs
 # come first, because CI runs only the first ones.
 METRICS = {

@@ -69,6 +69,7 @@ def test_fine_tuning_loads_published_models(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--lora"]], ids=["all", "lora"])
+@pytest.mark.usefixtures("no_warnings")
 def test_fine_tuning_saves_what_it_has_learned(options, tmp_path, standard_promotion):
     folder, saved, text = (tmp_path / name for name in ("model", "saved", "text"))
     weights = write_gpt2(folder)

@@ -12,6 +12,8 @@ import decentral_jax as dj
 from tests.support.pages import PAGES, marked, own_text
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.usefixtures("no_warnings")
+
 
 def programs(page):
     """Returns the blocks of Python on a page."""

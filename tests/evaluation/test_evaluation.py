@@ -370,10 +370,9 @@ def test_a_mask_inside_an_algorithm_excludes_nothing_from_it(caplog):
     assert not caplog.text
 
 
-def test_a_state_that_does_not_show_its_mask_causes_a_warning(caplog):
+def test_a_state_that_does_not_show_its_mask_gets_all_parameters():
     """It is no error, because the result is right if the mask excludes nothing."""
     assert evaluate_own(lambda _: OwnState(0), {"a": True, "b": True}) == [2, 6]
-    assert "cannot tell which parameters" in caplog.text
 
 
 def test_a_model_with_fewer_leaves_is_matched_by_its_paths():

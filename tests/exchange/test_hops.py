@@ -265,7 +265,7 @@ def test_a_shared_message_changes_no_finding_about_a_step(name, monkeypatch):
         workers.spmd(lambda x: tx.update(x, tx.init(x), x)).eval_shape(params)
         return findings.copy()
 
-    record(_sharded, _sharded.find_joint_norms)
+    record(_sharded, _sharded.has_joint_norm)
     record(_tracing, _tracing.check_lockstep)
     found = findings_about_a_step()
     assert len(found) >= 2

@@ -20,19 +20,7 @@ def exchanged(given, params, step=0):
     return params
 
 
-def test_weights_loaded_after_the_peer_get_one_warning(caplog):
-    exchanged(INITIAL, LOADED)
-    (record,) = caplog.records
-    assert "load them first, pass them to Peer" in record.message
-
-
 @pytest.mark.parametrize(("given", "step"), [(LOADED, 0), (INITIAL, 5)])
 def test_weights_loaded_first_or_with_a_step_stay(given, step, caplog):
     np.testing.assert_array_equal(exchanged(given, LOADED, step), LOADED)
-    assert not caplog.records
-
-
-@pytest.mark.parametrize("given", [INITIAL, 0 * INITIAL], ids=["random", "zeros"])
-def test_long_local_steps_get_no_warning(given, caplog):
-    exchanged(given, given + 3 * LOADED)
     assert not caplog.records

@@ -326,7 +326,7 @@ class Scheduled(Counting):
 
 @pytest.mark.quick
 @pytest.mark.parametrize(("kind", "first"), [(Counting, 1.0), (Scheduled, 0.2)])
-def test_a_counter_of_ones_own_is_moved_or_named(kind, first, caplog):
+def test_a_counter_of_ones_own_is_moved_if_its_state_names_it(kind, first):
     def update(updates, state, params):
         rate = 1 - state.ticks.astype(jnp.float32) / 10
         return -rate * updates, kind(state.ticks + 1)
@@ -334,7 +334,6 @@ def test_a_counter_of_ones_own_is_moved_or_named(kind, first, caplog):
     outer = optax.GradientTransformation(lambda _: kind(jnp.int32(0)), update)
     models, _ = run_alone(outer, jnp.zeros(2), 7, 9)
     np.testing.assert_allclose(models[2] - models[1], first, atol=1e-6)
-    assert ("the integers at .ticks" in caplog.text) == (kind is Counting)
 
 
 @pytest.mark.parametrize("other", ["same", "with a key", "another"])

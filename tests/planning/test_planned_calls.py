@@ -133,13 +133,12 @@ def test_calls_for_a_learning_rate_take_one(n):
 
 
 @pytest.mark.slow
-def test_the_printed_call_suits_adam_if_the_plan_has_no_optimizer(caplog):
+def test_the_printed_call_suits_adam_if_the_plan_has_no_optimizer():
     plan = plan_for(different_data=True)
     assert not misses([printed_call(plan)], ADAM, 8, True)
     # The row keeps its released call, which does not.
     assert plan[-1].call == FOR_SGD_ONLY
     assert FOR_SGD_ONLY not in str(plan)
-    assert "is for plain SGD, and misses the optimum with Adam" in caplog.text
 
 
 @pytest.mark.slow

@@ -1,21 +1,22 @@
-"""A site goes by what it observes of a program, and says what it cannot tell."""
+"""A site goes by the values that it observes of a program."""
 
 import functools
-import logging
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from flax import nnx, struct
+from flax import struct
 
 import decentral_jax as dj
 from benchmarks.support.master_weights import with_master_weights
 from decentral_jax.sites._files import Change
 from decentral_jax.sites._protocol._outliers import too_large
+from decentral_jax.sites._watch import WATCHED_LEAVES
 from tests.support.compressors import normal
-from tests.support.sites.counting import PERIODS, SHAPE, ZEROS, Site, count_to
+from tests.support.optax_optimizers import MOVING_AVERAGE
+from tests.support.sites.counting import PERIODS, SHAPE, ZEROS, Site
 from tests.support.sites.threads import in_threads
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -23,7 +24,10 @@ pytestmark = pytest.mark.usefixtures("standard_promotion")
 START = normal(SHAPE, seed=1000)
 MASTER = with_master_weights(optax.sgd(0.01))
 SCHEDULE_FREE = optax.contrib.schedule_free_sgd(0.01)
-UNDONE, HELD = "undo what the exchanges bring", "holds a model at"
+UNDONE, HELD = (
+    "undo what the exchanges bring",
+    "holds a model that exchanges do not reach",
+)
 
 
 @jax.numpy_dtype_promotion("standard")  # also in threads
@@ -67,13 +71,13 @@ def test_steps_that_undo_exchanges_are_named(period, follows, tmp_path, caplog):
     [
         (SCHEDULE_FREE, True),
         (dj.follow_exchanges(SCHEDULE_FREE), False),
-        (optax.adam(0.01), False),
+        (optax.chain(optax.adam(0.01), MOVING_AVERAGE), False),
     ],
-    ids=["schedule-free", "following", "adam"],
+    ids=["schedule-free", "following", "moving average"],
 )
 def test_a_model_in_the_aligned_state_is_named(tx, is_held, tmp_path, caplog):
     train_two(tmp_path, None, tx, aligns=True, steps=6)
-    assert [f"{HELD} 'z'" in x for x in caplog.messages] == [True] * 2 * is_held
+    assert [HELD in x for x in caplog.messages] == [True] * 2 * is_held
 
 
 def test_the_aligned_state_may_hold_the_exchanged_model(tmp_path, caplog):
@@ -105,72 +109,6 @@ def test_a_late_job_with_master_weights_continues_the_run(follows, tmp_path, cap
     assert ("dj.follow_exchanges" in caplog.text) != follows
     if follows:
         np.testing.assert_allclose(state["params"], 100 - 23 * 0.01, rtol=1e-5)
-
-
-@pytest.mark.quick
-@pytest.mark.parametrize("is_marked", [False, True])
-def test_state_that_each_step_overwrites_is_named(is_marked, tmp_path, caplog):
-    """A step changes the scales by half of their length, as with a history of fp8.
-
-    The other leaf walks away from zero, so its first steps are as long as that, too.
-    """
-    model = {"w": ZEROS, "scales": START}
-    untrained = {"w": False, "scales": is_marked}
-    with Site(model, tmp_path, untrained=untrained) as site:
-        model = site.params
-        while site.step < 50:
-            new = normal(SHAPE, seed=site.step)
-            scales = 0.87 * model["scales"] + 0.5 * new
-            model = site.sync({"w": model["w"] + 0.01 * new, "scales": scales})
-        site.finish(model)
-    told = ["to 'scales'" in x and "untrained" in x for x in caplog.messages]
-    assert told == [True] * (not is_marked)
-
-
-# Counters
-
-
-def ramp(step):
-    return jnp.where(step < 10, 1, 2)
-
-
-@pytest.mark.quick
-@pytest.mark.parametrize(
-    ("tx", "named"),
-    [
-        (optax.MultiSteps(optax.adam(0.1), ramp), "gradient_step"),
-        (optax.conditionally_mask(optax.sgd(0.1), ramp), "step"),
-        (optax.contrib.prodigy(ramp), "count"),
-        (optax.adamw(ramp), None),
-        (optax.inject_hyperparams(optax.adam)(lambda t: 0.1 * ramp(t)), None),
-    ],
-    ids=["MultiSteps", "conditionally_mask", "prodigy", "adamw", "injected"],
-)
-def test_align_names_once_the_counters_that_it_leaves(tx, named, tmp_path, caplog):
-    with Site(ZEROS, tmp_path, step=50) as site:
-        caplog.clear()
-        caplog.set_level(logging.INFO, "decentral_jax.sites")
-        site.align(site.align(tx.init(ZEROS)))
-    (record,) = caplog.records
-    assert record.levelno == (logging.WARNING if named else logging.INFO)
-    assert f"mean: {named}." in record.message if named else "count" in record.message
-
-
-def test_a_counter_that_the_program_sets_or_that_has_not_jumped_is_not_named(
-    tmp_path, caplog
-):
-    state = optax.MultiSteps(optax.sgd(0.1), ramp).init(ZEROS)
-    count_to(2, tmp_path / "run")
-    with Site(ZEROS, tmp_path / "run") as site:
-        site.align(optax.tree.set(state, gradient_step=jnp.int32(site.step)))
-    with Site(ZEROS, tmp_path / "new") as site:
-        site.align(state)
-    optimizer = nnx.Optimizer(
-        nnx.Dict(w=nnx.Param(ZEROS)), optax.adam(ramp), wrt=nnx.Param
-    )
-    with Site(ZEROS, tmp_path / "run") as site:
-        site.align(nnx.state(optimizer))
-    assert not caplog.messages
 
 
 # Values, and not objects
@@ -221,6 +159,49 @@ def test_an_own_start_shows_also_if_the_first_rows_are_equal(tmp_path, caplog):
     assert "start your loop with params = site.params" in caplog.text
 
 
+PLACES = {
+    "host": np.asarray,
+    "any device": jnp.asarray,
+    "one device": lambda x: jax.device_put(x, jax.devices()[1]),
+    "rows": lambda x: jax.device_put(x, over_two_devices("x")),
+    "columns": lambda x: jax.device_put(x, over_two_devices(None, "x")),
+}
+
+
+def over_two_devices(*spec):
+    return jax.NamedSharding(jax.sharding.Mesh(jax.devices()[:2], "x"), jax.P(*spec))
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("trained", ["host", "rows"])
+@pytest.mark.parametrize("given", PLACES)
+def test_the_loop_may_place_the_model_elsewhere(given, trained, tmp_path, caplog):
+    """The site still knows its own start, and an earlier model."""
+    with Site(START, tmp_path, period=100) as site:
+        common = site.finish(site.sync(site.params + 0.5))
+    with Site(PLACES[given](START), tmp_path, period=100) as site:
+        own = PLACES[trained](START) + 0.01
+        params = site.sync(own)
+        np.testing.assert_array_equal(params, common)
+        assert trained == "host" or params.sharding == own.sharding
+        earlier = site.sync(params + 1)
+        site.sync(earlier + 1)
+        np.testing.assert_array_equal(site.finish(np.asarray(earlier)), common)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_a_site_watches_the_one_leaf_of_many_that_trains(is_earlier, tmp_path):
+    with Site([np.zeros(16, "float32")] * 40, tmp_path, period=100) as site:
+        models = [site.params]
+        for rate in 0, 0, 1, 1, 1, 1:
+            params = [x + rate * (k == 17) for k, x in enumerate(models[-1])]
+            models.append(site.sync(jax.block_until_ready(params)))
+        assert len(site._watch._names) == WATCHED_LEAVES
+        final = site.finish(models[3 if is_earlier else -1])
+    np.testing.assert_array_equal(final[17], 0 if is_earlier else 4)
+
+
 @struct.dataclass
 class Checked:
     kernel: jax.Array
@@ -233,7 +214,7 @@ class Checked:
 @pytest.mark.slow
 def test_the_classes_of_a_model_get_nothing_but_arrays(tmp_path):
     model = Checked(jnp.ones((2, 3)), jnp.ones(3))
-    both, tx = (model, model), optax.adam(ramp)
+    both, tx = (model, model), optax.adam(optax.constant_schedule(0.1))
     options = {"untrained": (False, True), "must_match": {"base": model}}
     with Site(both, tmp_path, **options) as site:
         site.align(site.align(tx.init(model)))

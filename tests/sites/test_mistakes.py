@@ -50,6 +50,26 @@ def test_a_spike_is_left_out_with_any_number_of_sites(sites, period, tmp_path):
     assert np.abs(present(tmp_path) - 1).max() < 0.5
 
 
+@pytest.mark.parametrize(("model", "is_named"), [(1, True), (1000, False)])
+@PERIODS
+def test_a_spike_beside_one_other_site_is_named(
+    period, model, is_named, tmp_path, caplog
+):
+    """It is no longer than the first changes. In a large model, it is harmless."""
+
+    def train(i):
+        with Site(ZEROS + model, tmp_path, period=period, quorum=2) as site:
+            params = site.params
+            while site.step < 10:
+                size = 1 if site.step < 4 or (i, site.step) == (0, 6) else 0.01
+                noise = normal(SHAPE, seed=site.step + 99 * i)
+                params = site.sync(params + size * noise)
+            site.finish(params)
+
+    in_threads(train, 2)
+    assert (f"--at {6 // (period or 1)}." in caplog.text) == is_named
+
+
 @PERIODS
 def test_a_lone_site_may_raise_its_rate_and_is_told(period, tmp_path, caplog):
     with Site(ZEROS + 100, tmp_path, period=period) as site:
@@ -173,14 +193,14 @@ def test_a_site_may_start_from_its_own_copy_of_the_common_model(
     ("folder", "start", "options", "message"),
     [
         ("ended", 0, {"num_steps": 2}, "this run has already ended"),
-        ("open", 7, {}, "has begun from other parameters"),
-        ("empty", 0, {"step": 5}, "held no run, so one begins at step 5"),
+        ("open", 7, {}, None),
+        ("empty", 0, {"step": 5}, None),
         ("open", 0, {}, None),
         ("open", 7, {"step": 2}, None),
         ("fork", 0, {}, None),
     ],
 )
-def test_a_site_says_if_it_may_have_meant_another_run(
+def test_a_site_that_arrives_warns_only_of_an_ended_run(
     folder, start, options, message, tmp_path, caplog
 ):
     count_to(2, tmp_path / "ended", num_steps=2)

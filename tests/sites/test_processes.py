@@ -33,6 +33,7 @@ def test_the_recipe_trains_one_model(tmp_path, monkeypatch):
     assert done.returncode == 0, done.stderr
     first, second = (float(line.split()[-1]) for line in done.stdout.splitlines())
     assert first == second < 0.5  # from 2.3
+    assert not done.stderr
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import contextlib
+import csv
 import functools
 import json
 import os
@@ -661,3 +662,23 @@ def test_a_file_beyond_the_limits_is_named_with_its_limit(tmp_path, key, limit):
         os.truncate(file, _files.MAX_JSON_BYTES + 1)  # takes no space on the disk
     with pytest.raises(ValueError, match=f"{key} .*is refused, .* limit of {limit}"):
         Site(params, tmp_path, period=1)
+
+
+def test_every_logger_takes_the_status_of_a_whole_run(tmp_path):
+    loggers = dj.metrics.Loggers(
+        dj.metrics.CSV(tmp_path / "log.csv"),
+        dj.metrics.JSONLines(tmp_path / "log.jsonl"),
+        dj.metrics.ProgressBar(3),
+    )
+    with loggers, dj.sites.Site(jnp.zeros(4), tmp_path / "run", overlap=False) as site:
+        params = site.params
+        while site.step < 3:
+            loggers.log(site.step, site.status)
+            params = site.sync(params + 1)
+        site.finish(params)
+    rows = csv.DictReader((tmp_path / "log.csv").read_text().splitlines())
+    assert [(x["step"], x["sites"]) for x in rows] == [
+        ("0", ""),
+        ("1", "1.0"),
+        ("2", "1.0"),
+    ]

@@ -80,7 +80,6 @@ def test_the_name_of_a_folder_is_taken_as_it_is(scheme, tmp_path, caplog):
         count_to(step, address, period=4)
         assert value(load(address, like=ZEROS)) == step
     assert {*os.listdir(tmp_path)} == {*names}
-    assert (f"or '{tmp_path}/try' if you mean" in caplog.text) == bool(scheme)
 
 
 @pytest.mark.parametrize("wrap", [str, LocalStore])

@@ -2,21 +2,18 @@
 
 import itertools
 import random
-import re
 import statistics
 
 import pytest
 
 from decentral_jax.sites import _files as files
 from decentral_jax.sites._protocol._division import Passes
-from decentral_jax.sites._protocol._manifest import begin_run
 from decentral_jax.sites._protocol._pace import OVERDUE_STEPS, Report
 from decentral_jax.sites._protocol._pace_notices import NOTICE_SECONDS
-from decentral_jax.sites._protocol._pacing import Action
 from decentral_jax.sites._protocol._requests import Create, Sleep
 from tests.support.sites.simulation import GRACE, Faults, contributors, records
 from tests.support.sites.steering import SteeredStreamingWorld
-from tests.support.sites.streaming import StreamingSite, StreamingWorld
+from tests.support.sites.streaming import StreamingWorld
 
 # Seconds per byte, with which a part takes half a second.
 LINK = 1 / 16
@@ -231,58 +228,6 @@ def test_steps_wait_if_no_round_ends():
     assert records(world.run())[2].step < 1.5 * OVERDUE_STEPS
 
 
-def test_sites_say_at_the_start_if_their_exchanges_are_too_few(caplog):
-    started(steps=100, link=0.0).run()
-    started("a", steps=20).run()
-    assert not caplog.records
-    for steps in 100, 12:
-        caplog.clear()
-        started(steps=steps).run()
-        assert caplog.text.count("they may end worse than one machine") == 3
-
-
-@pytest.mark.parametrize(("link", "pause"), [(0.0, 20.0), (LINK, 0.0)])
-def test_a_restart_is_no_reason_to_warn_of_few_exchanges(link, pause, caplog):
-    """The first steps compile, or the link is slow after enough exchanges."""
-
-    class InLongerRun(StreamingSite):
-        def join(self):
-            yield from self._job.wait_until(self.background.is_done)
-            self.background.join({"period": None, "num_steps": 200})
-            yield from self._act(Action.WAIT)
-            self._last_time = yield Sleep(pause if self.pacing.step else 0.0)
-
-    world = StreamingWorld(steps=100, quorum=2)  # where the first sites stop
-    world.kind_of_site = InLongerRun
-    for name in "ab":
-        world.add(name, step_seconds=1.0)
-    world.run()
-    world.steps = 200
-    for name in "cd":
-        world.add(name, at=world.now, step_seconds=1.0, seconds_per_byte=link)
-    assert records(world.run())[-1].step == 200
-    assert "may end worse" not in caplog.text
-
-
-def test_the_warning_of_few_exchanges_foresees_their_number(caplog):
-    world = started(steps=200).run()
-    counts = re.findall(r"only (\d+) times", caplog.text)
-    real = len(records(world)) / world.fragments
-    assert [*map(int, counts)] == pytest.approx([real] * 3, rel=0.25)
-
-
-def test_a_fork_counts_only_its_own_exchanges(caplog):
-    world = StreamingWorld(steps=10_012)
-    settings = {"period": None, "num_steps": 10_012, "origin": {"first_step": 10_000}}
-    first = world.new_model().dump(momentum=False)
-    world.add_program(begin_run("fork", settings, first, 1.0, None))
-    world.run()
-    for name in "abc":
-        world.add(name, step_seconds=1.0, seconds_per_byte=LINK)
-    world.run()
-    assert caplog.text.count("they may end worse than one machine") == 3
-
-
 @pytest.mark.slow
 def test_downloads_do_not_grow_with_the_sites():
     def downloads(count):
@@ -302,3 +247,13 @@ def test_a_notice_of_a_site_that_is_gone_expires(name):
     world.add_program(leave_notice())
     assert changes_of(world.run(), "a")[-1].steps == world.fragments
     assert f"paces/{name}" not in world.files
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_site_that_has_run_out_of_batches_is_not_late(seed):
+    world = StreamingWorld(
+        seed, parts=1, fragments=2 + seed % 2, passes=Passes(200, 2, 1)
+    )
+    for name, seconds in zip("abc", (0.3, 0.5, 1.0), strict=True):
+        world.add(name, step_seconds=seconds)
+    assert not any(record.missed for record in records(world.run()))

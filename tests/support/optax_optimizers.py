@@ -128,3 +128,13 @@ def take_step(name, tx, params, opt_state, target):
     update = optax.with_extra_args_support(tx).update
     updates, opt_state = update(grads, opt_state, params, **extra)
     return optax.apply_updates(params, updates), opt_state
+
+
+# It keeps a copy of the parameters, and leaves the updates alone.
+MOVING_AVERAGE = optax.GradientTransformation(
+    lambda params: params,
+    lambda updates, mean, params: (
+        updates,
+        optax.incremental_update(params, mean, 0.1),
+    ),
+)

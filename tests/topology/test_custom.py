@@ -162,17 +162,14 @@ def test_random_connected_graphs(graph, kappa):
 
 @pytest.mark.parametrize("weights", ["metropolis", "max_degree", "given", "push"])
 @pytest.mark.parametrize("nodetype", [int, str])
-def test_nodes_of_a_file_are_numbered_as_asked(nodetype, weights, caplog):
+def test_nodes_of_a_file_are_numbered_as_asked(nodetype, weights):
     """They appear in the order of the edges, and worker i is not machine i."""
     lines = ["0 3 0.25", "3 1 0.25", "1 2 0.25"]
     graph = nx.read_weighted_edgelist(lines, nodetype=nodetype)
     assert list(graph) == list(map(nodetype, [0, 3, 1, 2]))
-    T.from_graph(graph, weights=weights)
-    (message,) = caplog.messages
-    nodes = eval(message.partition("pass nodes=")[2])
+    nodes = map(nodetype, range(4))
     matrix = T.from_graph(graph, weights=weights, nodes=nodes).matrix
     edges = {(i, j) for i, j in np.argwhere(matrix).tolist() if i < j}
     assert edges == {(0, 3), (1, 3), (1, 2)}
-    assert len(caplog.messages) == 1
     with pytest.raises(ValueError, match="nodes must be those of the graph"):
         T.from_graph(graph, weights=weights, nodes=[0, 1, 2])

@@ -1,5 +1,7 @@
 """An optimizer's own model is noticed, and `follow_exchanges` moves it."""
 
+import contextlib
+
 import chex
 import jax
 import jax.numpy as jnp
@@ -9,7 +11,13 @@ import pytest
 
 import decentral_jax as dj
 from benchmarks.support.master_weights import with_master_weights
-from tests.support.optax_optimizers import OPTIMIZERS, initial_params, take_step
+from decentral_jax.transforms._master_weights import warn_of_master_weights
+from tests.support.optax_optimizers import (
+    MOVING_AVERAGE,
+    OPTIMIZERS,
+    initial_params,
+    take_step,
+)
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -78,13 +86,6 @@ def test_an_algorithm_names_undoing_steps_once_and_the_remedy_is_silent(name, ca
     assert len(caplog.messages) == 1
 
 
-def test_send_less_cannot_see_a_decay_of_master_weights_and_says_so(caplog):
-    sgd = optax.chain(optax.add_decayed_weights(0.1), optax.sgd(0.1))
-    following = dj.follow_exchanges(with_master_weights(sgd))
-    ALGORITHMS["send_less"](following).init(jnp.ones(2))
-    assert "add the decay first" in caplog.text
-
-
 @pytest.mark.slow
 def test_with_the_remedy_workers_stay_together_after_an_exchange():
     def distance(optimizer):
@@ -106,27 +107,48 @@ def test_with_the_remedy_workers_stay_together_after_an_exchange():
     assert distance(MASTER) == pytest.approx(0.21, rel=0.01)
 
 
-def moving_average(updates, state, params):
-    return updates, optax.incremental_update(params, state, 0.1)
+PRUNING = optax.stateless(lambda steps, params: jnp.where(steps > 0, steps, -params))
+# Optimizers, and whether their steps undo an exchange.
+UNDOES = {
+    "master weights": (MASTER, True),
+    "guarded": (optax.apply_if_finite(MASTER, 3), True),
+    "flattened": (optax.flatten(MASTER), True),
+    "following": (dj.follow_exchanges(MASTER), False),
+    "moving average": (optax.chain(optax.adam(0.1), MOVING_AVERAGE), False),
+    "pruning": (optax.chain(optax.adam(-0.1), PRUNING), False),
+    "schedule-free": (optax.contrib.schedule_free_adamw(0.1, warmup_steps=100), False),
+}
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize(
-    "optimizer",
-    [
-        optax.chain(
-            optax.adam(0.1), optax.GradientTransformation(lambda x: x, moving_average)
-        ),
-        optax.contrib.schedule_free_adamw(0.1, warmup_steps=100),
-    ],
-    ids=["moving average", "schedule-free"],
-)
-def test_a_copy_to_which_steps_do_not_return_is_no_fault(optimizer, caplog):
-    ALGORITHMS["local_sgd"](optimizer).init(jnp.ones((8, 4)))
+@pytest.mark.parametrize("name", UNDOES)
+def test_the_warning_agrees_with_a_trial(name, caplog):
+    optimizer, undoes = UNDOES[name]
+    params = jnp.ones((8, 4))
+    ALGORITHMS["local_sgd"](optimizer).init(params)
+    assert len(caplog.messages) == undoes
+    refusal = pytest.raises(AssertionError, match=r"pass dj\.follow_exchanges")
+    with refusal if undoes else contextlib.nullcontext():
+        dj.testing.check_optimizer(optimizer, params)
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_no_optimizer_of_optax_is_taken_for_master_weights(name, caplog):
+    """Several cannot even be traced without further arguments."""
+    optimizer, params = OPTIMIZERS[name](), initial_params(name)
+    warn_of_master_weights(optimizer, optimizer.init(params), params)
     assert not caplog.messages
 
 
-def test_an_optimizer_that_cannot_be_tried_is_named(caplog):
-    mask = optax.stateless(lambda grads, _: grads * np.arange(5.0))
-    ALGORITHMS["local_sgd"](optax.chain(mask, MASTER)).init(jnp.ones(5))
-    assert "has failed to show whether" in caplog.text
+def test_an_optimizer_that_accumulates_follows_a_move():
+    scaling = optax.GradientTransformationExtraArgs(
+        optax.init_empty_state, lambda x, state, params, factor: (factor * x, state)
+    )
+    tx = dj.follow_exchanges(optax.MultiSteps(optax.chain(scaling, MASTER), 2))
+    params = jnp.ones(2)
+    state = tx.init(params)
+    for _ in range(2):
+        params += 5
+        updates, state = jax.jit(tx.update)(jnp.ones(2), state, params, factor=3.0)
+        params += updates
+    np.testing.assert_allclose(params, 11 - 0.03, rtol=1e-6)

@@ -1,4 +1,4 @@
-"""A chain that changes the updates of an algorithm either works, or gets a warning."""
+"""The advised chains around algorithms that keep a model in their state."""
 
 import jax
 import jax.numpy as jnp
@@ -7,9 +7,7 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from decentral_jax.transforms import _hidden_models
 from tests.support.layouts import named, nested_vmap
-from tests.support.registry import ALGORITHMS
 
 BLOCK, RING = dj.compression.random_block(4), dj.topology.ring(8)
 PROJECT = dj.project(lambda x: jnp.clip(x, -1, 1))
@@ -36,21 +34,6 @@ def train(tx, shape=8, dtype="float32", target=3.0, start=0.0, initial=0.0):
     return np.float32(jax.jit(nested_vmap(run, shape))(*arrays))
 
 
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=[pytest.mark.quick] * (name == "def_sgd_block"))
-        for name, algorithm in ALGORITHMS.items()
-        if not algorithm.variant
-    ],
-)
-def test_no_model_leaves_the_set_silently(name, dtype, warnings):
-    algorithm = ALGORITHMS[name]
-    model, _ = train(optax.chain(algorithm.make(0.1), PROJECT), algorithm.shape, dtype)
-    assert ("project comes after" in warnings.text) != (abs(model).max() < 1.1)
-
-
 @pytest.mark.parametrize(
     "tx",
     [
@@ -73,24 +56,11 @@ def test_a_large_detach_keeps_the_model_within_a_step(algorithm, warnings):
     assert not warnings.messages
 
 
-@pytest.mark.parametrize(
-    "wrap",
-    [lambda tx: dj.accumulate(tx, 2), lambda tx: optax.masked(tx, True)],
-    ids=["accumulate", "masked"],
-)
-def test_a_wrapper_does_not_hide_the_warning(wrap, warnings):
-    model, _ = train(optax.chain(wrap(dj.def_sgd(0.1, BLOCK)), PROJECT))
-    assert not abs(model).max() < 100
-    assert "detach=0.6" in warnings.text
-
-
-def test_gossip_after_iterate_averaging_gets_a_warning(warnings):
+def test_iterate_averaging_after_gossip_finds_the_optimum(warnings):
     averaging, target = dj.iterate_averaging(0.25), np.arange(8.0)[:, None]
     model, _ = train(optax.chain(dj.d_psgd(0.1, RING), averaging), target=target)
     np.testing.assert_allclose(model, 3.5, atol=0.01)
     assert not warnings.messages
-    train(optax.chain(optax.sgd(0.1), averaging, dj.gossip(RING)), target=target)
-    assert "gossip comes after iterate_averaging" in warnings.text
 
 
 def test_iterate_averaging_after_gossip_starts_from_each_workers_own_model():
@@ -99,12 +69,3 @@ def test_iterate_averaging_after_gossip_starts_from_each_workers_own_model():
     np.testing.assert_array_equal(
         train(tx, start=start), train(tx, start=start, initial=start)
     )
-
-
-def test_a_mark_ends_with_its_array():
-    updates = jnp.zeros(2)
-    _hidden_models.mark(updates, "advice")
-    address = id(updates)
-    assert _hidden_models.advice_on(updates) == "advice"
-    del updates
-    assert address not in _hidden_models._ADVICE

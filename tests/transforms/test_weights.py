@@ -125,11 +125,10 @@ def test_a_nested_sum_without_weights_counts_all_means_alike(hide):
     np.testing.assert_allclose(updates[-1], -(2 + 3) / 2, rtol=1e-6)
 
 
-def test_with_both_weights_the_workers_weight_passes_unchanged(warnings):
+def test_with_both_weights_the_workers_weight_passes_unchanged():
     scale = own(lambda u, s, p, *, worker_weight: (u * worker_weight, s))
     arguments = {"weight": [3, 1], "worker_weight": [7, 10]}
     assert updates_of(dj.accumulate(scale, 2), GRADS[:2], **arguments)[0][-1] == 20
-    assert "pass only worker_weight" in warnings.text
 
 
 def test_a_transformation_of_the_user_may_read_worker_weight(warnings):
@@ -233,14 +232,3 @@ def test_no_algorithm_ignores_a_weight_silently(name, warnings):
         np.testing.assert_allclose(
             found.reshape(8, -1)[3], expected.reshape(8, -1)[3], rtol=1e-2
         )
-    jax.eval_shape(lambda: run_all_workers(algorithm, grads, weight=weights))
-    assert any("does not read weight" in x for x in warnings.messages)
-
-
-def test_a_weight_that_accumulate_reads_gets_no_warning(warnings):
-    tx = optax.chain(
-        dj.zero_nonfinite_updates(), dj.accumulate(dj.all_reduce_sgd(1.0), 2)
-    )
-    step = jax.vmap(lambda g: updates_of(tx, [g], weight=[2.0]), axis_name="workers")
-    jax.eval_shape(step, GRADS)
-    assert not warnings.messages

@@ -15,7 +15,6 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import decentral_jax as dj
-from decentral_jax.workers import _copies
 from tests.support.layers import linear_layer
 from tests.support.layouts import named, nested_vmap
 from tests.support.registry import ALGORITHMS
@@ -23,41 +22,34 @@ from tests.support.registry import ALGORITHMS
 COMMON = [name for name, a in ALGORITHMS.items() if not a.variant]
 
 
-@pytest.fixture
-def reports(caplog):
-    """The messages, which appear once for each place."""
-    _copies._report_once.cache_clear()
-    return caplog
-
-
-def test_a_model_apart_from_its_optimizer_is_reported(reports):
+def test_a_model_apart_from_its_optimizer_is_reported(warnings):
     model = linear_layer(2, 2)
     optimizer = nnx.ModelAndOptimizer(model, optax.sgd(0.1))
     dj.Workers(2).replicate(optimizer)
     dj.Workers(2).replicate((nnx.clone(model), optimizer))
-    assert not reports.messages
+    assert not warnings.messages
     dj.Workers(2).replicate({"model": model, "optimizer": optimizer})
-    (message,) = reports.messages
+    (message,) = warnings.messages
     assert "model at ['model'] and that of the optimizer at ['optimizer']" in message
 
 
-def test_states_that_belong_together_are_reported(reports):
+def test_states_that_belong_together_are_reported(warnings):
     """As in `save(unreplicate(state))` and `replicate(restored)`."""
     workers = dj.Workers(4)
     tx, params = dj.dsgt(0.1, dj.topology.ring(4)), jnp.ones(3)
     state = workers.replicate(tx.init(params))
-    assert not reports.messages
+    assert not warnings.messages
     step = workers.spmd(lambda s, p: tx.update(p, s, p)[1])
     state = step(state, workers.replicate(params))
     workers.replicate(jax.tree.map(lambda x: x[0], state))
-    (message,) = reports.messages
+    (message,) = warnings.messages
     assert "TrackGradientsState" in message
     assert "dj.checkpoints.Checkpoints" in message
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", COMMON)
-def test_training_from_copies_ends_elsewhere_only_if_reported(name, reports):
+def test_training_from_copies_ends_elsewhere_only_if_reported(name, warnings):
     algorithm = ALGORITHMS[name]
     tx, sizes = algorithm.make(0.02), tuple(named(algorithm.shape).values())
     targets = np.random.default_rng(0).normal(size=(*sizes, 32)).astype("f4")
@@ -79,7 +71,7 @@ def test_training_from_copies_ends_elsewhere_only_if_reported(name, reports):
         np.mean(run(x, targets)[0], tuple(range(len(sizes)))) for x in (begun, copies)
     )
     dj.Workers(algorithm.shape).replicate(one)
-    assert bool(reports.messages) == (np.mean((mean - moved) ** 2) > 0.1)
+    assert bool(warnings.messages) == (np.mean((mean - moved) ** 2) > 0.1)
 
 
 def test_arrays_stay_split():
@@ -116,23 +108,23 @@ def split_over(sizes, *spec):
         ({"data": 2, "fsdp": 4}, ["data", "fsdp"], {"fsdp": 4}, 512),
     ],
 )
-def test_a_split_that_is_lost_is_reported(sizes, spec, inner, after, reports):
+def test_a_split_that_is_lost_is_reported(sizes, spec, inner, after, warnings):
     workers, x = dj.Workers(2, inner=inner), split_over(sizes, *spec)
     copies = workers.replicate({"bias": jnp.ones(8), "kernel": x})
     assert copies["kernel"].addressable_shards[0].data.nbytes == after
-    (message,) = reports.messages
+    (message,) = warnings.messages
     assert f"['kernel'] is lost, so that a device holds {after} bytes" in message
     assert "instead of 256:" in message
 
 
-def test_shard_reports_a_lost_split_within_a_worker(reports):
+def test_shard_reports_a_lost_split_within_a_worker(warnings):
     dj.Workers(8, jax.devices()[:2]).shard(split_over({"data": 8}, "data"))
-    assert not reports.messages
+    assert not warnings.messages
     dj.Workers(8).shard(split_over({"data": 8}, None, "data"))
-    assert "holds 256 bytes of a worker's arrays instead of 32:" in reports.text
+    assert "holds 256 bytes of a worker's arrays instead of 32:" in warnings.text
 
 
-def test_a_split_that_is_kept_or_chosen_is_not_reported(reports):
+def test_a_split_that_is_kept_or_chosen_is_not_reported(warnings):
     workers, x = dj.Workers(2, inner={"fsdp": 4}), split_over({"data": 8}, "data")
     copies = (
         workers.replicate(split_over({"data": 2, "fsdp": 4}, "fsdp")),
@@ -142,7 +134,7 @@ def test_a_split_that_is_kept_or_chosen_is_not_reported(reports):
     )
     sizes = [x.addressable_shards[0].data.nbytes for x in copies]
     assert sizes == [512, 512, 2048, 2048]
-    assert not reports.messages
+    assert not warnings.messages
 
 
 def test_specs_may_have_the_form_of_a_module():

@@ -193,16 +193,12 @@ def test_under_vmap_an_optimizer_may_read_arrays_that_were_made_under_the_mesh()
         close(jax.jit(step)(jnp.ones((4, 2))), -0.5)
 
 
-def test_a_set_mesh_that_becomes_auto_is_reported(caplog):
+def test_a_set_mesh_stays_explicit_only_if_asked():
     mesh = jax.make_mesh((8,), ("workers",))
-    dj.Workers(mesh)
     with jax.set_mesh(mesh):
-        dj.Workers(mesh, explicit=False)
         workers = dj.Workers(mesh, explicit=True)
         assert workers.spmd(jnp.mean, batch_argnames="a")(jnp.ones(8)).mean() == 1
-        assert not caplog.text
         assert not dj.Workers(mesh).mesh.explicit_axes
-    assert "pass explicit=True" in caplog.text
 
 
 @pytest.mark.parametrize("explicit", [False, True])

@@ -13,7 +13,8 @@ import pytest
 from flax import errors, nnx
 
 import decentral_jax as dj
-from decentral_jax.workers import _arguments, _copies
+from decentral_jax._core.checks import warn_once
+from decentral_jax.workers import _arguments
 from tests.support.layers import linear_layer
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -234,7 +235,7 @@ def test_variables_that_two_modules_share_are_copied_and_reported(workers, caplo
         (ema.apply_to(actor), ema),
         (noisy, rngs),
     ):
-        _copies._report_once.cache_clear()
+        warn_once.cache_clear()
         caplog.clear()
         copies = workers.replicate(objects)
         assert re.search(r"both \[0\].* and \[1\].*become two", caplog.messages[0])

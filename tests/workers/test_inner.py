@@ -585,24 +585,3 @@ SCALES = {
     "flat": lambda u: jnp.linalg.norm(jnp.concatenate(u)),
     "finite": lambda u: jnp.where(jnp.isfinite(u[0]).all() & (u[1] < 9).all(), 1.0, 0),
 }
-
-
-@pytest.mark.parametrize("name", SCALES)
-def test_any_number_from_split_and_unsplit_arrays_is_reported(name, warnings):
-    traced_on_parts(optax.chain(dj.average_gradients(), optax.scale_by_trust_ratio()))
-    assert not warnings.messages
-    traced_on_parts(optax.stateless(lambda u, _: [x * SCALES[name](u) for x in u]))
-    (message,) = warnings.messages
-    assert "arrays that are split differently" in message
-
-
-def test_a_function_that_the_optimizer_misses_is_reported(warnings):
-    def update(updates, state, params, *, scale=None, **extra_args):
-        return [x * (1 if scale is None else scale()) for x in updates], state
-
-    optimizer = optax.GradientTransformationExtraArgs(optax.init_empty_state, update)
-    traced_on_parts(optimizer, grad_fn=lambda params: params)
-    assert not warnings.messages
-    traced_on_parts(optimizer, scale=lambda: 0.5)
-    (message,) = warnings.messages
-    assert "would call scale" in message

@@ -1,7 +1,6 @@
 """`Workers.spmd`: which functions it takes, compilation, and donation."""
 
 import copy
-import functools
 import gc
 import weakref
 
@@ -14,7 +13,6 @@ from jax import lax
 from jax.sharding import AxisType
 
 import decentral_jax as dj
-from decentral_jax.workers import _arguments
 from tests.support.layouts import compilations
 from tests.support.workers import workers_on
 
@@ -286,19 +284,6 @@ def test_what_a_function_reads_is_freed():
         workers.spmd(evaluate)(jnp.ones(2)).block_until_ready()
     gc.collect()
     assert [found() is None for found in models] == [True, True, False]
-
-
-def test_spmd_in_a_loop_names_the_remedy(caplog):
-    """It compiles in each iteration, also new functions with the same code."""
-    workers = workers_on(1, 2)
-    for _ in range(_arguments.MANY_CALLS - 1):
-        workers.spmd(lambda x: x + 1)
-    assert not caplog.messages
-    for _ in range(2):
-        for _ in range(_arguments.MANY_CALLS):
-            workers.spmd(functools.partial(Trainer.step, Trainer(1.0)))
-    assert len(caplog.messages) == 1
-    assert "Trainer.step, and compiles it each time: call it once" in caplog.text
 
 
 def test_a_loop_need_not_wait_for_its_steps():

@@ -235,20 +235,3 @@ def test_processes_that_replicate_different_models_are_told(capfd):
     for rank in "01":
         own = [x[4:] for x in lines if x.startswith(f"[{rank}] ") and "Gloo" not in x]
         assert own == expected
-
-
-def test_a_flag_that_decides_about_messages_is_compared(caplog):
-    def step(x, flag, label):
-        return jax.lax.cond(flag, dj.average, lambda x: x, x), label
-
-    def agreed(x, flag, label):
-        return step(x, dj.average(flag.astype(jnp.float32)) == 1, label)
-
-    workers = dj.Workers(2, devices=jax.devices()[:1])
-    x, labels = jnp.arange(2.0), jnp.arange(2)
-    workers.spmd(step)(x, np.array([True, True]), labels)
-    workers.spmd(agreed)(x, np.array([True, False]), labels)
-    assert not caplog.messages
-    workers.spmd(step)(x, np.array([True, False]), labels)
-    (message,) = caplog.messages
-    assert "different values of flag, which decides" in message

@@ -65,6 +65,21 @@ def too_large(
     return found
 
 
+def is_doubtful(
+    change: Change,
+    changes: Sequence[Change],
+    recent: Rounds,
+    squared_norm: Callable[[], float],
+) -> Steps[bool]:
+    """Returns whether one of a round's changes may be a spike, although it counts."""
+    if is_unusual(change, recent):
+        return True
+    others = [x for x in _moving(changes) if x is not change]
+    if not _is_longer(change, [others], OUTLIER):
+        return False
+    return change.squared_norm > HARMLESS**2 * (yield Compute(squared_norm))
+
+
 def is_unusual(change: Change, recent: Rounds, factor: float = OUTLIER) -> bool:
     """Returns whether a change is far longer than those of each recent round."""
     rounds = [moving for changes in recent if (moving := _moving(changes))]

@@ -57,10 +57,8 @@ class Reviewer:
         advice, self._needs_new_optimizer = self._needs_new_optimizer, False
         return advice
 
-    def note(
-        self, number: int, record: Record, verdict: Verdict, recent: _outliers.Rounds
-    ) -> None:
-        """Takes a round, and the changes of the earlier ones with its fragment."""
+    def note(self, number: int, record: Record, verdict: Verdict) -> None:
+        """Takes a round."""
         changes = record.changes.values()
         # Right after it has diverged, a site sends changes without steps.
         if any(change.steps and change.weight for change in changes):
@@ -84,15 +82,26 @@ class Reviewer:
                 number,
                 printable(verdict.fault),
             )
-        for own in (change for change in changes if change.site == self._site):
-            if _outliers.is_unusual(own, recent):
-                logger.warning(
-                    "this site's change in round %d is more than %.0f times as large "
-                    "as those before it. If that was a spike, go back with %s --at %d. "
-                    "An edit by hand counts only in part: pass the edited model to "
-                    "site.keep, and begin a new run from it with dj.sites.fork",
-                    number,
-                    _outliers.OUTLIER,
-                    FORK,
-                    number,
-                )
+
+
+def report_spike(
+    site: str,
+    number: int,
+    record: Record,
+    recent: _outliers.Rounds,
+    squared_norm: Callable[[], float],
+) -> Steps[None]:
+    """Names the round to go back to, if a doubtful change of a site has counted."""
+    changes = [*record.changes.values()]
+    for own in (change for change in changes if change.site == site):
+        if (yield from _outliers.is_doubtful(own, changes, recent, squared_norm)):
+            logger.warning(
+                "this site's change in round %d is more than %.0f times as large as "
+                "those before it or beside it. If that was a spike, go back with %s "
+                "--at %d. An edit by hand counts only in part: pass the edited model "
+                "to site.keep, and begin a new run from it with dj.sites.fork",
+                number,
+                _outliers.OUTLIER,
+                FORK,
+                number,
+            )

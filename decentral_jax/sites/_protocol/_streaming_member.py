@@ -57,6 +57,7 @@ class _Round:
     names: list[str] = dataclasses.field(default_factory=list)  # of the last listing
     looks: int = 0  # for changes
     has_asked_for_hurry: bool = False
+    has_excused_itself: bool = False
 
 
 class StreamingMember(Member):
@@ -68,6 +69,7 @@ class StreamingMember(Member):
       batch_counts: By site, how many of its batches the model holds, as far as the
         records tell that this site has read.
       opened: The time at which the present round has opened for this site.
+      is_idle: Whether the site has neither a batch nor steps to hand in.
       should_stop: Set it to end `follow` between two rounds.
     """
 
@@ -91,6 +93,7 @@ class StreamingMember(Member):
         self.open_until = 0
         self.batch_counts: dict[str, int] = {}
         self.opened = 0.0
+        self.is_idle = False
         self.should_stop = False
 
     @property
@@ -308,6 +311,7 @@ class StreamingMember(Member):
         number, next_look = self.position.round, 0.0
         now = yield Sleep(0.0)
         while not (self.should_stop or self._offered.get(number)):
+            yield from self._excuse_if_idle(state)
             if now >= next_look:
                 content, _ = yield Together([self._look(), self._note_hurry(state)])
                 if content is not None:
@@ -319,6 +323,14 @@ class StreamingMember(Member):
                 next_look = now + min(pause, self._poll)
             now = yield Sleep(self._pace.tick)
         return None
+
+    def _excuse_if_idle(self, state: _Round) -> Steps[None]:
+        """Tells the others not to wait for a change that this site will not send."""
+        is_absent = self.is_idle and self.position.round not in self._offered
+        is_expected = self.site in self.position.sites
+        if is_absent and is_expected and not state.has_excused_itself:
+            state.has_excused_itself = True
+            yield from self._notify("leaves")
 
     def _stands_by(self, state: _Round, waited: float) -> bool:
         """Returns whether the site needs no changes, because others will propose."""

@@ -2,7 +2,6 @@
 
 import logging
 import os
-import urllib.parse
 from pathlib import Path
 from typing import Any
 
@@ -63,8 +62,6 @@ def open_store(address: Any, *, create: bool) -> Any:
     folder = folder_of(text)
     if folder is None:
         return _open_url(text)
-    if text.startswith("file://"):
-        _check_literal(text, folder)
     return _open_folder(folder, create)
 
 
@@ -80,22 +77,6 @@ def folder_of(address: str) -> Path | None:
     if text == address:
         check_not_url("store", text)
     return Path(text).expanduser()
-
-
-def _check_literal(url: str, folder: Path) -> None:
-    """Warns if other programs would take a file:// URL for another folder."""
-    path = url.removeprefix("file://")
-    decoded = urllib.parse.unquote(path)
-    if decoded.startswith("localhost/"):
-        decoded = decoded.removeprefix("localhost")
-    if decoded != path:
-        logger.warning(
-            "store=%r names the folder %r, because all after file:// is a plain path: "
-            "pass that path, or %r if you mean that folder",
-            url,
-            str(folder),
-            decoded,
-        )
 
 
 def _open_folder(folder: Path, create: bool) -> LocalStore:

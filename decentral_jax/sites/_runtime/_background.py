@@ -13,7 +13,6 @@ from decentral_jax.sites._files import Record
 from decentral_jax.sites._protocol import _kept, _snapshots
 from decentral_jax.sites._protocol._manifest import (
     agree_on_manifest,
-    first_digests,
     first_step_of,
     parse_manifest,
 )
@@ -21,7 +20,7 @@ from decentral_jax.sites._protocol._member import Member, Timing, pauses_up_to
 from decentral_jax.sites._protocol._presence import Presence
 from decentral_jax.sites._protocol._probe import check_store
 from decentral_jax.sites._protocol._requests import Compute, Get, Sleep, Steps, Together
-from decentral_jax.sites._protocol._review import Reviewer, Verdict, judge
+from decentral_jax.sites._protocol._review import Reviewer, Verdict, judge, report_spike
 from decentral_jax.sites._protocol._transfers import Sections
 from decentral_jax.sites._protocol._twins import Twins
 from decentral_jax.sites._runtime._reader import UPLOADS
@@ -42,8 +41,6 @@ class Arrival(NamedTuple):
 
     step: int  # of the run
     period: int | None  # the steps of the longest recent change; None in a new run
-    is_fork: bool
-    has_own_first_model: bool  # whether the run began with the site's parameters
 
 
 class Background(abc.ABC, Generic[ModelKind, MemberKind]):
@@ -90,7 +87,9 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
             raise RuntimeError(
                 "this site has left the run during an exchange: create a new one."
             )
-        if not concurrent.futures.wait([self._task], seconds).done:
+        if seconds:
+            concurrent.futures.wait([self._task], seconds)
+        if not self._task.done():
             return False
         self._task.result()
         return True
@@ -185,8 +184,7 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
         content = yield from agree_on_manifest(
             self._name, settings, first, poll, untrained
         )
-        manifest, own = parse_manifest(content), first_digests(first, untrained)
-        is_own = own.items() <= manifest.items()
+        manifest = parse_manifest(content)
         self.member = self._new_member(content, settings)
         self._first_step = first_step_of(manifest)
         self._num_steps = settings.get("num_steps")
@@ -197,7 +195,7 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
         recent = yield from self.member.recent_changes(number)
         steps = [change.steps for changes in recent for change in changes]
         period = max([settings["period"] or 0, *steps]) if number or is_fork else None
-        self.arrival = Arrival(self._last_step, period, is_fork, is_own)
+        self.arrival = Arrival(self._last_step, period)
         self._driver.start(self._compile())
         yield from self._resume()
 
@@ -219,7 +217,10 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
         """Returns what a round has meant for this site's change, and tells the user."""
         verdict = yield from judge(record, self._name, is_finite)
         recent = yield from self.member.recent_changes(number)
-        self.reviewer.note(number, record, verdict, recent)
+        self.reviewer.note(number, record, verdict)
+        yield from report_spike(
+            self._name, number, record, recent, self.model.squared_norm
+        )
         yield from self._twins.note(number, record, self.model)
         return verdict
 

@@ -57,6 +57,7 @@ class Reading:
         """Returns the stock, and lets the site count its steps itself again."""
         self.claims.is_reading = False
         self._member.open_until = 0
+        self._member.is_idle = False
 
     def added_to(self, news: News, age: float) -> News:
         """Chooses the batch of the next step, given the age of the open round."""
@@ -64,7 +65,8 @@ class Reading:
             return news
         batch = self.claims.stock.choose()
         news = news._replace(batch=batch, awaits_batch=batch is None)
-        if batch is None and not self._has_unshared and age < IDLE_SECONDS:
+        self._member.is_idle = batch is None and not self._has_unshared
+        if self._member.is_idle and age < IDLE_SECONDS:
             news = news._replace(wanted=[])
         elif batch is None and age >= URGENT_SECONDS:
             news = news._replace(wanted=sorted({news.round, *news.wanted}))

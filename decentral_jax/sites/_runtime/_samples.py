@@ -31,9 +31,17 @@ def sampled_names(sizes: dict[str, int]) -> list[str]:
     return list(dict.fromkeys([max(names, key=sizes.__getitem__), *chosen]))
 
 
+def highest(scores: np.ndarray, count: int) -> list[int]:
+    """Returns the indices of the highest scores; of equal ones, from all over."""
+    scattered = np.arange(len(scores)) * GOLDEN % 1
+    return np.lexsort((scattered, -scores))[:count].tolist()
+
+
 def first_shard(leaf: Any) -> Any:
     """Returns the part of a leaf that is on this process's first device."""
-    return leaf.addressable_data(0) if isinstance(leaf, jax.Array) else np.asarray(leaf)
+    if not isinstance(leaf, jax.Array):
+        return np.asarray(leaf)
+    return leaf if leaf.sharding.num_devices == 1 else leaf.addressable_data(0)
 
 
 def first_shard_of(whole: np.ndarray, like: Any) -> np.ndarray:
@@ -53,17 +61,17 @@ class Sample:
     def __init__(self, shards: Sequence[Any], width: int):
         self.shapes = [shard.shape for shard in shards]
         self._rows = np.empty((len(shards), width), np.float32)
-        on_devices = collections.defaultdict(list)
-        with jax.set_mesh(None), jax.transfer_guard("allow"):
-            for number, shard in enumerate(shards):
-                if isinstance(shard, jax.Array) and not is_offloaded(shard.sharding):
-                    on_devices[shard.sharding].append(number)
-                else:
-                    self._rows[number] = row(np.asarray(shard), width)
-            self._pending = [
-                (numbers, _rows([shards[k] for k in numbers], width))
-                for numbers in on_devices.values()
-            ]
+        self._pending: list[tuple[list[int], jax.Array]] = []
+        places = collections.defaultdict(list)
+        for number, shard in enumerate(shards):
+            places[getattr(shard, "sharding", None)].append(number)
+        for place, numbers in places.items():
+            group = [shards[k] for k in numbers]
+            if place is None or is_offloaded(place):
+                self._rows[numbers] = [row(_on_host(x), width) for x in group]
+            else:
+                with jax.set_mesh(None):
+                    self._pending.append((numbers, _rows(group, width)))
 
     @property
     def is_ready(self) -> bool:
@@ -73,9 +81,20 @@ class Sample:
     def rows(self) -> np.ndarray:
         """The entries, `[shards, width]`, for which it may wait."""
         for numbers, rows in self._pending:
-            self._rows[numbers] = jax.device_get(rows)
+            self._rows[numbers] = _on_host(rows)
         self._pending = []
         return self._rows
+
+    def keep(self, numbers: list[int]) -> None:
+        """Forgets all shards but some. It may wait."""
+        self._rows = self.rows[numbers]
+        self.shapes = [self.shapes[k] for k in numbers]
+
+
+def _on_host(array: Any) -> np.ndarray:
+    # This runs in every step, and `jax.device_get` takes three times as long.
+    with jax.transfer_guard_device_to_host("allow"):
+        return np.asarray(array)
 
 
 @functools.cache

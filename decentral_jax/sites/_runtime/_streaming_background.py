@@ -10,7 +10,6 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from decentral_jax._core.wording import printable
-from decentral_jax._core.worth import FEWEST_PERIODS
 from decentral_jax.sites._arrays._own_fragments import Offer, OwnFragments
 from decentral_jax.sites._arrays._plain_model import nbytes
 from decentral_jax.sites._arrays._streamed_model import StreamedModel
@@ -24,7 +23,6 @@ from decentral_jax.sites._protocol._pace import (
     Asked,
     Pace,
     Report,
-    Usual,
 )
 from decentral_jax.sites._protocol._pace_notices import share_pace
 from decentral_jax.sites._protocol._requests import Compute, Sleep, Steps, Together
@@ -39,8 +37,6 @@ from decentral_jax.transforms._block_rule import kept_share
 
 logger = logging.getLogger("decentral_jax.sites")
 
-# Rounds whose steps a site counts, because the first ones include its compiling.
-SETTLING_ROUNDS = 5
 # A site warns if so many of its changes in a row have come too late.
 MOST_LATE = 8
 LOG_SECONDS = 10.0  # at least, between two lines about the pace
@@ -94,11 +90,8 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
         self._sent_steps = 0  # in the site's last change
         self._late_rounds = 0
         self._record: Record | None = None  # the last one
-        self._round_steps = Usual()  # by which a round advances the run
-        self._counted_rounds = 0
-        self._step_before: int | None = None  # of the run, after the last round
+        self._rounds_seen = 0
         self._logged_at = -math.inf
-        self._has_judged_run = False
 
     def news(self, step: int, step_seconds: float | None, is_finishing: bool) -> News:
         """Takes the site's state, and returns what has happened, without waiting."""
@@ -222,7 +215,6 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
     def _resume(self) -> Steps[None]:
         self.member.should_stop = False
         self.member.opened = yield Sleep(0.0)
-        self._step_before = None
         self._note([], 0.0, divergences=0)
         self._following = self._driver.start(self.member.follow(self._after_round))
 
@@ -269,11 +261,9 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
         self._agreement = self.model.fragments[number % count].agreement
         if offer and verdict.is_accepted:
             yield Compute(offer.accept)
-        self._count_steps(rounds=next_number - number)
+        self._rounds_seen += 1
         if offer:
             self._log_pace()
-            if len(record.changes) > 1 and not self._has_judged_run:
-                self._judge_run()
         yield from self._save(
             self.member.writes_snapshot, self.member.snapshot_interval
         )
@@ -316,44 +306,8 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
 
     def _log_pace(self) -> None:
         # The first change of a fragment has only a part of a period.
-        has_period = self._counted_rounds >= len(self.model.fragments)
+        has_period = self._rounds_seen > len(self.model.fragments)
         if has_period and self._clock() - self._logged_at >= LOG_SECONDS:
             self._logged_at = self._clock()
             pace = self._report.describe()
             logger.info("period %d steps, %s", self._sent_steps, pace)
-
-    def _count_steps(self, rounds: int) -> None:
-        """Notes how far the last rounds have advanced the run.
-
-        A site's first round does not count: it begins at once, or is under way already.
-        """
-        step = self.member.position.step
-        if self._step_before is not None:
-            self._round_steps.add((step - self._step_before) / rounds)
-            self._counted_rounds += 1
-        self._step_before = step
-
-    def _judge_run(self) -> None:
-        """Warns if the past and the remaining exchanges are too few to pay."""
-        if self._num_steps is None:
-            return
-        number, step, *_ = self.member.position
-        run_steps = self._num_steps - self._first_step
-        steps_left = max(self._num_steps - step, 0)
-        round_steps, counted = max(self._round_steps.value, 1), self._counted_rounds
-        # The worst runs end before they have settled. One slow round proves nothing.
-        is_urgent = counted > 1 and counted * round_steps >= run_steps / 5
-        if counted < SETTLING_ROUNDS and steps_left and not is_urgent:
-            return
-        self._has_judged_run = True
-        rounds = number + steps_left / round_steps
-        exchanges = max(rounds // len(self.model.fragments), 1)
-        if exchanges < FEWEST_PERIODS:
-            logger.warning(
-                "the sites exchange their model every %.0f steps, so only %d times in "
-                "this run. With fewer than %d, they may end worse than one machine "
-                "alone: train longer, exchange only adapters, or use a faster link",
-                run_steps / exchanges,
-                exchanges,
-                FEWEST_PERIODS,
-            )

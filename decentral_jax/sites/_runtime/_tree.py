@@ -77,14 +77,12 @@ class ModelTree:
         self._numbers = {name: k for k, name in enumerate(leaves)}
         self._largest = self._numbers[largest]
 
-    def largest_leaf(self, params: PyTree) -> Any:
+    def largest_leaf(self, leaves: list[Any]) -> Any:
         """Returns the largest trained leaf of a tree, without checking the tree."""
-        leaves = jax.tree.leaves(params)
         return leaves[self._largest] if self._largest < len(leaves) else None
 
-    def select(self, params: PyTree, names: list[str]) -> list[Any] | None:
+    def select(self, leaves: list[Any], names: list[str]) -> list[Any] | None:
         """Returns some leaves of a tree; None if a quick look shows another tree."""
-        leaves = jax.tree.leaves(params)
         if len(leaves) != len(self._numbers):
             return None
         selected = [leaves[self._numbers[name]] for name in names]
@@ -95,10 +93,14 @@ class ModelTree:
         """Returns the same as `checked`, where the leaves of `shardings` were."""
 
         def placed(leaf: Any, sharding: jax.sharding.Sharding | None) -> Any:
-            if sharding is None or sharding == _leaves.sharding_of(leaf):
+            if sharding == _leaves.sharding_of(leaf):
                 return leaf
             with jax.transfer_guard("allow"):
-                return jax.device_put(leaf, sharding)
+                if sharding is not None:
+                    return jax.device_put(leaf, sharding)
+                # The leaf was whole, on the host or on any device.
+                is_split = leaf.is_fully_addressable and not leaf.is_fully_replicated
+                return jax.device_get(leaf) if is_split else leaf
 
         leaves = self.checked(params)
         return {name: placed(x, self.shardings[name]) for name, x in leaves.items()}

@@ -107,8 +107,6 @@ class Guest:
         self._common: PyTree = None
         self._is_in_step = False  # whether the trainer has the site's own parameters
         self._counter = 0  # the field `step`, which is on a device
-        self._has_trained = False
-        self._has_jumped = False  # whether the guest has ever changed that field
         self.site: Site | None = None
         self.has_ended = False
         self.has_diverged = False
@@ -135,7 +133,7 @@ class Guest:
         if self.has_ended:
             return self._give(state, jax.tree.map(_copy, self._common))
         state = self._give(state, self._own)
-        site._look_at_optimizer(_field(state, "opt_state"), has_jumped=self._has_jumped)
+        site._look_at_optimizer(_field(state, "opt_state"))
         return state
 
     @jax.transfer_guard("allow")
@@ -175,9 +173,6 @@ class Guest:
         self._is_in_step = False
         self._counter += steps
         self.has_diverged = False
-        if steps and not self._has_trained:
-            self._has_trained = True
-            _check_first_update(_field(state, "opt_state"))
         for _ in range(steps):
             if self.has_ended or site.step >= min(self._counter, self._num_steps):
                 break
@@ -210,8 +205,6 @@ class Guest:
     @jax.transfer_guard("allow")
     def __exit__(self, kind: type | None, *details: object) -> None:
         if self.site is None:
-            if kind is None:
-                logger.warning("no step has called before_step, so no site has joined")
             return
         try:
             if kind is None and not self._is_in_step:
@@ -262,7 +255,6 @@ class Guest:
         fields = {"params": model} if self._further_field is None else model
         if self._counter != self.step:
             self._counter = self.step
-            self._has_jumped = True
             opt_state = _field(state, "opt_state")
             fields["opt_state"] = _schedules.with_schedules_at(opt_state, self.step)
             fields["step"] = jax.tree.map(self._step_like, _field(state, "step"))
@@ -350,15 +342,6 @@ def guest_for(
 def check_options(store: Any, options: dict[str, Any]) -> None:
     """Raises now for arguments that `Site` would refuse only when training begins."""
     inspect.signature(Site).bind(None, store, step=0, untrained=False, **options)
-
-
-def _check_first_update(opt_state: PyTree) -> None:
-    if _schedules.is_within_update(opt_state):
-        logger.warning(
-            "the trainer counts the micro-batches of optax.MultiSteps as steps, so the "
-            "schedules inside it run too fast after this site's counter has jumped: "
-            "accumulate the gradients within one step of the trainer"
-        )
 
 
 def _copy(leaf: jax.Array) -> jax.Array:

@@ -161,7 +161,7 @@ def test_schedules_jump_and_adam_does_not(inject, in_nnx, standard_promotion):
     np.testing.assert_allclose(moved, [-7.5], rtol=1e-4)
 
 
-def test_mistakes_are_named(tmp_path, caplog):
+def test_mistakes_are_named(tmp_path):
     for name in "step", "untrained", "quorom":
         with pytest.raises(TypeError, match=name):
             dj.sites.trainers.tunix(tmp_path, **{name: 3})
@@ -177,13 +177,6 @@ def test_mistakes_are_named(tmp_path, caplog):
     for step in 5, 6:
         with pytest.raises(ValueError, match="would end the run at once"):
             guest.before_step(new_state(step))
-    with guest:
-        assert not caplog.text
-    assert "no site has joined" in caplog.text
-    with guest:
-        state = guest.before_step(new_state())
-        guest.after_step(state._replace(opt_state={"mini_step": 1}))
-    assert "optax.MultiSteps" in caplog.text
 
 
 class Both(nnx.Module):

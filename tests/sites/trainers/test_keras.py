@@ -130,7 +130,7 @@ def test_frozen_weights_do_not_travel(tmp_path):
 
 
 @PACES
-def test_patience_counts_only_new_models(period, tmp_path, caplog):
+def test_patience_counts_only_new_models(period, tmp_path):
     stop = callbacks.EarlyStopping(patience=2, restore_best_weights=True)
     reduce = callbacks.ReduceLROnPlateau(patience=2)
     model, test = classifier(optimizers.Adam(0.01)), (INPUTS, LABELS)
@@ -141,7 +141,6 @@ def test_patience_counts_only_new_models(period, tmp_path, caplog):
     assert model.evaluate(*test, batch_size=8) == pytest.approx(
         min(history["val_loss"])
     )
-    assert period is None or "the same common model" in caplog.text
 
 
 @PACES
@@ -289,17 +288,3 @@ def test_the_program_of_the_manual_learns(tmp_path, monkeypatch):
     model.set_weights([np.zeros_like(x) for x in model.get_weights()])
     names["site"].load(model)
     assert np.mean(np.argmax(model(names["inputs"]), axis=1) == names["labels"]) > 0.8
-
-
-@pytest.mark.parametrize("is_own", [False, True])
-def test_a_late_site_names_an_optimizer_that_it_cannot_read(is_own, tmp_path, caplog):
-    class Own(optimizers.SGD):
-        def update_step(self, gradient, variable, learning_rate):
-            super().update_step(gradient, variable, learning_rate)
-
-    kind = Own if is_own else optimizers.SGD
-    fit(classifier(kind()), tmp_path, Stop(25))
-    assert "cannot tell" not in caplog.text
-    fit(classifier(kind()), tmp_path)
-    assert caplog.text.count("the counter of Own is now ahead") == is_own
-    assert caplog.text.count("cannot tell") == is_own

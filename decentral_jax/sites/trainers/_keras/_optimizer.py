@@ -1,14 +1,11 @@
 """Lets an optimizer of Keras jump to the run's step, and start over."""
 
 import importlib
-import logging
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-
-logger = logging.getLogger("decentral_jax.sites")
 
 NEGLIGIBLE = 0.01  # of a step's length
 
@@ -35,12 +32,6 @@ class Optimizer:
                 "the optimizer must not have use_ema=True, which would end with an "
                 "average of this site's own models: pass use_ema=False."
             )
-        # Parts whose use of the counter is unknown, until a warning has named them.
-        self._unknown = [
-            type(part).__name__
-            for part in self.parts
-            if not type(part).update_step.__module__.startswith("keras.")
-        ]
         self._missed = 0  # batches that the counter has, and the averages have not
         self._starts: dict[str, tuple[Any, float]] = {}  # of the step, with a factor
 
@@ -85,15 +76,6 @@ class Optimizer:
         self._starts = {}
         if not self._missed:
             return
-        if self._unknown:
-            logger.warning(
-                "the counter of %s is now ahead of its other variables, and this site "
-                "cannot tell how its own update_step uses that counter: a bias "
-                "correction like Adam's makes the next steps several times too long. "
-                "If it has one, let it count its steps in a variable of its own",
-                " and ".join(self._unknown),
-            )
-            self._unknown = []
         factors = {}
         batches = self.batches + np.arange(count)
         for part in self.parts:

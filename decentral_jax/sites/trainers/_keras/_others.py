@@ -2,12 +2,9 @@
 
 import importlib
 import inspect
-import logging
 from typing import Any
 
 from decentral_jax.sites.trainers._keras._epochs import Epochs
-
-logger = logging.getLogger("decentral_jax.sites")
 
 
 class Others:
@@ -39,7 +36,6 @@ class Others:
         self._epoch = 0  # as the others know it
         self._validated: int | None = None  # the round of the last model
         self._is_repeated = False  # whether this epoch has validated that model again
-        self._has_warned = False
 
     def close(self) -> None:
         del self._list.on_epoch_begin, self._list.on_epoch_end
@@ -54,14 +50,6 @@ class Others:
         """Takes the number of rounds behind the model that is being validated."""
         self._is_repeated = rounds == self._validated
         self._validated = rounds
-        if self._is_repeated and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                "validation sees the same common model as last time, since an epoch is "
-                "shorter than the period between exchanges. EarlyStopping and "
-                "ReduceLROnPlateau do not count such epochs. To save their time, pass "
-                "a larger validation_freq to fit"
-            )
 
     def _of_kind(self, kind: type) -> list[Any]:
         return [x for x in self._list.callbacks if isinstance(x, kind)]

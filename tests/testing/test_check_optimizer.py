@@ -1,6 +1,6 @@
-"""`dj.diloco` warns if its outer momentum gets the workers' changes too late."""
+"""A trial shows whether an outer momentum gets the workers' changes too late."""
 
-import logging
+import contextlib
 
 import jax
 import jax.numpy as jnp
@@ -8,11 +8,11 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from decentral_jax.transforms._late_changes import delay_of, gain_of
+from decentral_jax.testing._trials import delay_of, gain_of
 
 compression = dj.compression
 PARAMS = {"hidden": jnp.ones((32, 64)), "output": jnp.ones((64, 10))}
-STRONG = dj.error_feedback(compression.random_block(4))
+DEFAULT_OUTER = optax.sgd(0.7, 0.9, nesterov=True)
 
 
 def test_gain_and_delay_are_those_of_the_equations():
@@ -22,27 +22,20 @@ def test_gain_and_delay_are_those_of_the_equations():
     assert delay_of(late, (8, 8), "workers") == pytest.approx(3, 1e-3)
 
 
-def test_init_warns_inside_a_step_and_with_two_axes(warnings):
-    workers = dj.Workers({"hub": 2, "worker": 2})
-    axis = {"axis_name": workers.axis_name}
+def test_the_exchange_may_have_two_axes():
+    axis = {"axis_name": ("hub", "worker")}
     exchange = dj.error_feedback(compression.random_block(4), **axis)
-    tx = dj.diloco(0.1, period=2, exchange=exchange, outer=optax.sgd(1.0), **axis)
-    tx.init(PARAMS)
-    assert not warnings.messages
-    tx = dj.diloco(0.1, period=2, exchange=exchange, **axis)
-    workers.spmd(tx.init).eval_shape(workers.replicate(PARAMS))
-    (message,) = warnings.messages
-    assert "applies each change 7.0 times" in message
-    assert "pass outer=optax.sgd(1.0)" in message
+    with pytest.raises(AssertionError, match=r"7\.0 times.*outer=optax\.sgd\(1\.0\)"):
+        dj.testing.check_optimizer(DEFAULT_OUTER, PARAMS, exchange=exchange, **axis)
 
 
-def test_an_exchange_that_cannot_be_measured_still_works(warnings):
-    warnings.set_level(logging.INFO, "decentral_jax")
-    labels = {"hidden": "few", "output": "all"}
-    exchange = optax.partition({"few": STRONG, "all": dj.average_gradients()}, labels)
-    dj.diloco(0.1, period=2, exchange=exchange).init(PARAMS)
-    assert [record.levelname for record in warnings.records] == ["INFO"]
-    assert "cannot tell" in warnings.text
+def test_bad_arguments_are_named():
+    with pytest.raises(TypeError, match="call the constructor"):
+        dj.testing.check_optimizer(optax.adam, PARAMS)
+    with pytest.raises(ValueError, match="at least one array"):
+        dj.testing.check_optimizer(DEFAULT_OUTER, {})
+    with pytest.raises(TypeError, match=r"dj\.error_feedback"):
+        dj.testing.check_optimizer(DEFAULT_OUTER, PARAMS, exchange=compression.sign())
 
 
 def final_loss(tx):
@@ -92,9 +85,11 @@ def final_loss(tx):
     ],
 )
 @pytest.mark.usefixtures("standard_promotion")
-def test_the_warning_comes_if_training_diverges(compressor, outer, diverges, warnings):
+def test_the_check_fails_if_training_diverges(compressor, outer, diverges):
     exchange = dj.error_feedback(compressor)
     tx = dj.diloco(optax.adam(0.01), period=10, outer=outer, exchange=exchange)
     # Guessing has the loss log(10).
     assert (final_loss(tx) > 2.3) == diverges
-    assert ("training can diverge" in warnings.text) == diverges
+    refusal = pytest.raises(AssertionError, match="training can diverge")
+    with refusal if diverges else contextlib.nullcontext():
+        dj.testing.check_optimizer(outer or DEFAULT_OUTER, PARAMS, exchange=exchange)

@@ -1,4 +1,4 @@
-"""A check that compares a method of your own with its update rule in NumPy."""
+"""Checks of your own algorithm or optimizer, to call in your tests."""
 
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -10,12 +10,13 @@ import numpy as np
 import optax
 from jax import lax
 
-from decentral_jax._core.checks import check_int, check_optimizer
+from decentral_jax._core import checks
 from decentral_jax._core.keys import is_key
+from decentral_jax.testing._trials import check_optimizer
 from decentral_jax.traffic import communication_costs
 from decentral_jax.workers import Workers
 
-__all__ = ["check_method"]
+__all__ = ["check_method", "check_optimizer"]
 
 # The least number of steps of a check, and the number of parameters.
 STEPS, SIZE = 26, 10
@@ -77,10 +78,12 @@ def check_method(
       >>> tx = optax.chain(optax.sgd(0.1), dj.gossip(ring, order="adapt_then_combine"))
       >>> dj.testing.check_method(tx, rule, num_workers=4, bytes_sent=80)
     """
-    check_optimizer("tx", tx)
+    checks.check_optimizer("tx", tx)
     sizes = Workers(num_workers, devices=jax.devices()[:1]).sizes
     n = math.prod(sizes.values())
-    steps = _enough_steps(tx, sizes) if steps is None else check_int("steps", steps, 2)
+    if steps is None:
+        steps = _enough_steps(tx, sizes)
+    steps = checks.check_int("steps", steps, 2)
     losses = Losses.drawn(n, steps)
     expected = np.asarray(rule(losses.gradient, np.zeros((n, SIZE)), steps))
     if expected.shape != (steps + 1, n, SIZE):
