@@ -7,6 +7,7 @@ from typing import Any, Literal, get_args
 import jax.numpy as jnp
 import numpy as np
 
+from decentral_jax._rules import block_rule, flat_rule
 from decentral_jax.sites import _files as files
 from decentral_jax.sites._arrays._fragments import Sizes, default_numbers
 from decentral_jax.sites._arrays._plain_model import Likes, nbytes
@@ -15,7 +16,6 @@ from decentral_jax.sites._periodic import _layout
 from decentral_jax.sites._periodic._format1 import CODEC
 from decentral_jax.sites._periodic._model import CommonModel
 from decentral_jax.sites._protocol._manifest import RESTORE
-from decentral_jax.transforms import _block_rule, _flat_rule
 
 Outer = Literal["adaptive", "average", "flat"]
 Settings = dict[str, Any]
@@ -61,8 +61,8 @@ def new_settings(
     return settings | {"streaming": numbers}
 
 
-def _rule_of(outer: str) -> type[_block_rule.Rule | _flat_rule.Rule]:
-    return _flat_rule.Rule if outer == "flat" else _block_rule.Rule
+def _rule_of(outer: str) -> type[block_rule.Rule | flat_rule.Rule]:
+    return flat_rule.Rule if outer == "flat" else block_rule.Rule
 
 
 def new_model(settings: Settings) -> AnyModel:
@@ -141,7 +141,7 @@ def _are_untrained(likes: Any) -> bool:
 
 def _are_numbers(streaming: Any, outer: str) -> bool:
     sizes, rule = Sizes(**streaming["sizes"]), _rule_of(outer)(**streaming["rule"])
-    if isinstance(rule, _flat_rule.Rule) and rule.iterations not in range(
+    if isinstance(rule, flat_rule.Rule) and rule.iterations not in range(
         MOST_ITERATIONS
     ):
         return False

@@ -193,8 +193,8 @@ class Site:
                 self._background = StreamingBackground(*common, overlap, cap)
             else:
                 self._background = PeriodicBackground(*common)
-            self._background.keep_every = keep_every
-            self._background.copy_model = self._copy_common
+            if keep_every:
+                self._background.keep_regularly(keep_every, self._copy_common)
             self._watch = Watch(self._tree)
 
         self._hosts.tell(connect)

@@ -29,6 +29,7 @@ from decentral_jax._core.numbers import (
 )
 from decentral_jax._core.states import covered
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._rules.outer_step import displacement, outer_step
 from decentral_jax.evaluation import evaluated
 from decentral_jax.mixing import average, mix
 from decentral_jax.topology import AnyTopology, check_topology
@@ -36,7 +37,6 @@ from decentral_jax.transforms._agreement import AgreementState
 from decentral_jax.transforms._checked import check_exchange, checked, states_in
 from decentral_jax.transforms._error_feedback import DetachedState
 from decentral_jax.transforms._fragments import Fragment, check_rows, check_turns
-from decentral_jax.transforms._outer_step import displacement, outer_step
 from decentral_jax.transforms._stacks import Elementwise, Stacks, on_leaves
 from decentral_jax.transforms._worker_shares import times_share
 

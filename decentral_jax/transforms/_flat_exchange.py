@@ -18,10 +18,10 @@ from decentral_jax._core.checks import (
 from decentral_jax._core.numbers import LARGEST_COUNT, PyTree, wide_zeros, widest
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.inner import sum_over_parts
-from decentral_jax.transforms import _flat_rule as rule
+from decentral_jax._rules import flat_rule as rule
+from decentral_jax._rules.tiles import Mergers, Tiles
 from decentral_jax.transforms._agreement import AgreementState
 from decentral_jax.transforms._checked import checked
-from decentral_jax.transforms._tiles import Mergers, Tiles
 
 __all__ = ["FlatExchangeState", "flat_exchange"]
 

@@ -26,10 +26,10 @@ from decentral_jax._core.numbers import (
 )
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.inner import sum_over_parts
-from decentral_jax.transforms import _block_rule as rule
+from decentral_jax._rules import block_rule as rule
+from decentral_jax._rules.turns import Fragment, Turns
 from decentral_jax.transforms._agreement import AgreementState
 from decentral_jax.transforms._checked import checked
-from decentral_jax.transforms._turns import Fragment, Turns
 
 __all__ = ["StreamingState", "stream_changes"]
 

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 import decentral_jax as dj
-from decentral_jax.transforms._block_rule import kept_share
+from decentral_jax._rules.block_rule import kept_share
 from experiments.training.loop import AXIS
 
 # The share of the steps during an exchange that a site adds to its result.

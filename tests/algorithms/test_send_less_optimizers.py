@@ -11,8 +11,8 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from decentral_jax.transforms._gradient_scale import scale_response
-from decentral_jax.transforms._shortened_steps import ShortenedSteps
+from decentral_jax.algorithms._send_less._gradient_scale import scale_response
+from decentral_jax.algorithms._send_less._shortened_steps import ShortenedSteps
 from tests.support.optax_optimizers import MOVING_AVERAGE, OPTIMIZERS, initial_params
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")

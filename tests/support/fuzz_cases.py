@@ -15,7 +15,7 @@ import optax
 from hypothesis import strategies as st
 
 import decentral_jax as dj
-from decentral_jax.transforms._turns import fitting_turns
+from decentral_jax._rules.turns import fitting_turns
 from tests.reference import (
     asynchronous,
     averaging,

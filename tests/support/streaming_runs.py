@@ -10,7 +10,7 @@ from jax import lax
 
 import decentral_jax as dj
 from decentral_jax._exchange.axis import WorkerAxis
-from decentral_jax.transforms._turns import Turns
+from decentral_jax._rules.turns import Turns
 from tests.reference import streaming
 from tests.support.layouts import LAYOUTS, batched
 

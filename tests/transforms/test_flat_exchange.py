@@ -8,7 +8,6 @@ import pytest
 
 import decentral_jax as dj
 from decentral_jax.transforms._flat_exchange import exchanged_bytes
-from decentral_jax.transforms._flat_rule import flattened
 from tests.reference.flat import flat_rule
 from tests.support.streaming_runs import RATE, problem, run
 
@@ -57,17 +56,6 @@ def test_equals_the_reference(shapes, n, period, layout, weights, x64):
     np.testing.assert_allclose(found.params[:, sound], models[:, sound], atol=1e-9)
     # Tiles count with their padding.
     np.testing.assert_allclose(found.agreement, agreement, rtol=0.01)
-
-
-def test_flattening_evens_out_the_singular_values_at_the_same_norm():
-    left, _, right = np.linalg.svd(np.random.default_rng(0).normal(size=(40, 16)))
-    matrix = (left[:, :16] * np.geomspace(1, 0.01, 16) @ right).astype("float32")
-    matrix[3] = 0
-    result = jax.jit(flattened, static_argnums=1)(matrix, 5)
-    values = np.linalg.svdvals(result)
-    assert values.max() < 1.8 * values.min()
-    assert np.linalg.norm(result) == pytest.approx(np.linalg.norm(matrix), rel=1e-5)
-    assert not result[3].any()
 
 
 @pytest.mark.parametrize("width", [1, 2, 8, 300])

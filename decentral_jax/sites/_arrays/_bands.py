@@ -7,7 +7,7 @@ those of `dj.flat_exchange`, and nothing cuts them.
   with the zeros that fill its tiles.
 - A fragment's vector has its slabs, sorted by the shape of their bands.
 - A *piece* is successive bands of one shape. Zeros fill the last piece of each shape.
-  In a change, a piece is the arrays of a `_flat_rule.Change` in turn, each for all of
+  In a change, a piece is the arrays of a `flat_rule.Change` in turn, each for all of
   its tiles. In a mean, the tiles' agreements follow.
 """
 
@@ -19,14 +19,14 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decentral_jax._rules.flat_rule import message_bytes
+from decentral_jax._rules.tiles import Tiling
 from decentral_jax.sites._arrays._fragments import (
     FragmentLayout,
     Sizes,
     cuts_of_leaf,
     into_parts,
 )
-from decentral_jax.transforms._flat_rule import message_bytes
-from decentral_jax.transforms._tiles import Tiling
 
 
 class Band(NamedTuple):

@@ -13,11 +13,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral_jax._rules import block_rule as rule
+from decentral_jax._rules.block_rule import BITS, Message
 from decentral_jax.sites._arrays._fragments import BlockPiece
 from decentral_jax.sites._arrays._host import FLOAT, on_host
 from decentral_jax.sites._files import Body
-from decentral_jax.transforms import _block_rule as rule
-from decentral_jax.transforms._block_rule import BITS, Message
 
 Result = TypeVar("Result")
 

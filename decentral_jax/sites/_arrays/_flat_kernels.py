@@ -9,13 +9,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral_jax._rules import flat_rule as rule
+from decentral_jax._rules.block_rule import BITS, Message
+from decentral_jax._rules.flat_rule import Change, Mean, Move, Rule, Sums
 from decentral_jax.sites._arrays._bands import BandPiece
 from decentral_jax.sites._arrays._block_kernels import HALF
 from decentral_jax.sites._arrays._host import FLOAT
 from decentral_jax.sites._files import Body
-from decentral_jax.transforms import _flat_rule as rule
-from decentral_jax.transforms._block_rule import BITS, Message
-from decentral_jax.transforms._flat_rule import Change, Mean, Move, Rule, Sums
 
 
 def from_bytes(

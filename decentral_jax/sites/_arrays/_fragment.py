@@ -38,7 +38,7 @@ def aligned_zeros(size: int) -> np.ndarray:
 
 
 class StepTiming(NamedTuple):
-    """The arguments of `_block_rule.outer_step` that follow from a record."""
+    """The arguments of `block_rule.outer_step` that follow from a record."""
 
     steps: np.float32
     remaining: np.float32

@@ -20,8 +20,8 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 
-from decentral_jax.transforms import _block_rule
-from decentral_jax.transforms._block_rule import Blocks, Rule, message_bytes
+from decentral_jax._rules import block_rule
+from decentral_jax._rules.block_rule import Blocks, Rule, message_bytes
 
 MOST_FRAGMENTS = 8
 # Each round has a fixed latency, and more fragments shorten only the time of its bytes.
@@ -37,9 +37,9 @@ class Sizes(NamedTuple):
     """The numbers of the division, in entries unless they count something else."""
 
     fragments: int
-    bits: int = _block_rule.BITS
-    shortest_row: int = _block_rule.SHORTEST_ROW
-    longest_block: int = _block_rule.LONGEST_BLOCK
+    bits: int = block_rule.BITS
+    shortest_row: int = block_rule.SHORTEST_ROW
+    longest_block: int = block_rule.LONGEST_BLOCK
     smallest_piece: int = 2**12
     largest_piece: int = 2**17
     pieces: int = 32  # per fragment and length of a block, if their sizes allow that
@@ -144,7 +144,7 @@ BlockLayout = FragmentLayout[BlockSlab, BlockPiece]
 
 def divide(shapes: Sequence[Sequence[int]], sizes: Sizes) -> list[BlockLayout]:
     """Returns the fragments of leaves; a tiny model may have fewer than planned."""
-    if sizes.bits != _block_rule.BITS:
+    if sizes.bits != block_rule.BITS:
         raise ValueError(
             f"the run has changes of {sizes.bits} bits, which this version of "
             "decentral_jax cannot read: install the version that has written it."

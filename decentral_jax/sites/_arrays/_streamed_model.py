@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral_jax._rules import block_rule, flat_rule
 from decentral_jax.sites._arrays import (
     _bands,
     _block_kernels,
@@ -26,7 +27,6 @@ from decentral_jax.sites._arrays._host import FLOAT
 from decentral_jax.sites._arrays._scratch import Scratch
 from decentral_jax.sites._files import Body
 from decentral_jax.sites._protocol._transfers import Sections
-from decentral_jax.transforms import _block_rule, _flat_rule
 
 
 def layouts_of(settings: dict[str, Any]) -> list[FragmentLayout]:
@@ -60,7 +60,7 @@ class BlockFragment(Fragment[BlockLayout]):
         self, timing: StepTiming, piece: BlockPiece, mean: PieceMean
     ) -> np.ndarray:
         params, momentum = piece.in_vector(self.params), piece.in_vector(self.momentum)
-        rule = _block_rule.Rule(**self._settings["streaming"]["rule"])
+        rule = block_rule.Rule(**self._settings["streaming"]["rule"])
         numbers = jax.tree.map(
             np.float32, _block_kernels.Step(rule, *map(float, timing))
         )
@@ -85,8 +85,8 @@ class FlatFragment(Fragment[BandLayout]):
     """
 
     @property
-    def _rule(self) -> _flat_rule.Rule:
-        return _flat_rule.Rule(**self._settings["streaming"]["rule"])
+    def _rule(self) -> flat_rule.Rule:
+        return flat_rule.Rule(**self._settings["streaming"]["rule"])
 
     def compile_for(self, piece: BandPiece) -> None:
         _flat_kernels.compile_for(self._rule, piece)

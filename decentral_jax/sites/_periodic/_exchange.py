@@ -25,8 +25,10 @@ class Period(Exchange[PeriodicBackground, Pacing, Action]):
         self.pacing = Pacing(settings["period"], overlap, step, settings["num_steps"])
 
         def make_arrays() -> None:
-            model = self._background.model = CommonModel(settings)
-            self._background.own = OwnChange(model, list(settings["leaves"]))
+            model = CommonModel(settings)
+            self._background.use_arrays(
+                model, OwnChange(model, list(settings["leaves"]))
+            )
 
         self._hosts.tell(make_arrays)
 

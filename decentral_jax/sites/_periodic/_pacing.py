@@ -34,7 +34,6 @@ class Pacing(Counter):
         self.unsent += 1
 
     def forget_steps(self) -> None:
-        """Lets the site continue from the common model, without its unsent steps."""
         self.unsent = 0
 
     def note_result(self, rounds: int, common_step: int, divergences: int) -> None:

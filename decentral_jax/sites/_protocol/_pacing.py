@@ -3,6 +3,7 @@
 This module only decides. `Site` and `Background` carry out the decisions.
 """
 
+import abc
 import enum
 import math
 
@@ -37,7 +38,7 @@ class Action(enum.Enum):
     LOOK = enum.auto()
 
 
-class Counter:
+class Counter(abc.ABC):
     """Where a site and its run are.
 
     Attributes:
@@ -57,6 +58,10 @@ class Counter:
         if not self.follows_data:
             self.step += 1
         self._divergences = 0
+
+    @abc.abstractmethod
+    def forget_steps(self) -> None:
+        """Lets the site continue from the common model, without its unsent steps."""
 
     @property
     def follows_data(self) -> bool:

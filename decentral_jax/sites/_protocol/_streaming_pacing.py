@@ -137,7 +137,6 @@ class StreamingPacing(Counter):
         return self._news.data_step is not None and not self.is_at_end
 
     def forget_steps(self) -> None:
-        """Lets the site continue from the common model, without its unsent steps."""
         for state in self._fragments:
             state.phase, state.kept = Phase.ARRIVED, 0.0
 

@@ -6,7 +6,7 @@ import dataclasses
 import logging
 import math
 from collections.abc import Callable
-from typing import Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from decentral_jax.sites import _files as files
 from decentral_jax.sites._files import Record
@@ -47,23 +47,21 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
     """Joins a run, agrees on its last model, saves models, and leaves.
 
     The site waits for one task at a time; the first one checks the store. All work on
-    arrays is behind `model` and a subclass's `own`, and all I/O is behind the driver.
+    arrays is behind `model` and `own`, and all I/O is behind the driver.
 
     Attributes:
       troubles: What goes wrong at the site.
       stored: The run's manifest, if it had one at that check.
-      model: The common model, which the site sets before `join`.
+      model: The common model, from `use_arrays`.
+      own: The site's changes, likewise.
       member: Its side of the protocol, which exists when `join` has ended.
       arrival: Likewise.
-      keep_every: The steps between two models to keep, which the site may set.
-      copy_model: With that, a function that returns the common model to keep.
     """
 
     model: ModelKind
+    own: Any
     member: MemberKind
     arrival: Arrival
-    keep_every: int | None = None
-    copy_model: Callable[[], Sections]
 
     def __init__(self, name: str, driver: Driver, timing: Timing):
         self._name = name
@@ -75,6 +73,7 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
         self._twins = Twins(name)
         self._presence = Presence(name)
         self._keeping: list[concurrent.futures.Future] = []
+        self._keep_every: int | None = None
         self._first_step = 0  # of the run, not of this site
         self._num_steps: int | None = None
         self._last_step = 0  # of the run, after the last round
@@ -98,6 +97,16 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
         """Returns the numbers of `Site.status` that only the first process has."""
         troubles = {f"trouble/{name}": 1 for name in self.troubles.present}
         return {**dataclasses.asdict(self._driver.traffic), **troubles}
+
+    def use_arrays(self, model: ModelKind, own: Any) -> None:
+        """Takes the arrays, which depend on `stored`. Call it before `join`."""
+        self.model = model
+        self.own = own
+
+    def keep_regularly(self, steps: int, copy_model: Callable[[], Sections]) -> None:
+        """Keeps the result of `copy_model` every so many steps of the run."""
+        self._keep_every = steps
+        self._copy_model = copy_model
 
     def join(self, settings: Settings, untrained: bytes | None = None) -> None:
         """Starts to load the run's model. `model` and `untrained` begin a new run."""
@@ -232,8 +241,8 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
             before, self._last_step = self._last_step, step
         else:
             before = step
-        if self.keep_every and step // self.keep_every > before // self.keep_every:
-            yield from self._keep_common(step - step % self.keep_every)
+        if self._keep_every and step // self._keep_every > before // self._keep_every:
+            yield from self._keep_common(step - step % self._keep_every)
         is_wanted = any(x < number for x in self._presence.wanted)
         if (is_snapshot_due or is_wanted) and self._saving.done():
             self._presence.wanted = []
@@ -247,7 +256,7 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
     def _keep_common(self, step: int) -> Steps[None]:
         name = f"step-{step}"
         if sum(not x.done() for x in self._keeping) < MOST_KEEPING:
-            model = yield Compute(self.copy_model)
+            model = yield Compute(self._copy_model)
             self.keep(name, model, self._last_step, math.inf, replaces=False)
         else:
             logger.warning(

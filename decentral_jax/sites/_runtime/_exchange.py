@@ -14,15 +14,14 @@ import numpy as np
 
 from decentral_jax.sites._arrays import _plain_model
 from decentral_jax.sites._files import MAX_HEADER_BYTES, to_json
-from decentral_jax.sites._periodic._pacing import Pacing
-from decentral_jax.sites._protocol._streaming_pacing import StreamingPacing
+from decentral_jax.sites._protocol._pacing import Counter
 from decentral_jax.sites._runtime import _leaves
 from decentral_jax.sites._runtime._background import Background
 from decentral_jax.sites._runtime._tree import ModelTree, Named, make_leaves
 from decentral_jax.sites._settings import Settings
 
 BackgroundKind = TypeVar("BackgroundKind", bound=Background)
-PacingKind = TypeVar("PacingKind", bound=Pacing | StreamingPacing)
+PacingKind = TypeVar("PacingKind", bound=Counter)
 ActionKind = TypeVar("ActionKind")
 
 # Seconds for which the first process waits before it tells the others to wait on.

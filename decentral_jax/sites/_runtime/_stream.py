@@ -49,8 +49,8 @@ class Stream(Exchange[StreamingBackground, StreamingPacing, StreamingAction]):
         self._stall = 0.0  # seconds, since the last fragment was sent
 
         def make_arrays() -> None:
-            model = self._background.model = StreamedModel(settings)
-            self._background.own = OwnFragments(model)
+            model = StreamedModel(settings)
+            self._background.use_arrays(model, OwnFragments(model))
 
         self._hosts.tell(make_arrays)
 

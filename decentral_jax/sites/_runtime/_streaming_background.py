@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from decentral_jax._core.wording import printable
+from decentral_jax._rules.block_rule import kept_share
 from decentral_jax.sites._arrays._own_fragments import Offer, OwnFragments
 from decentral_jax.sites._arrays._plain_model import nbytes
 from decentral_jax.sites._arrays._streamed_model import StreamedModel
@@ -33,7 +34,6 @@ from decentral_jax.sites._protocol._streaming_pacing import News
 from decentral_jax.sites._runtime._background import Background
 from decentral_jax.sites._runtime._reading import Reading
 from decentral_jax.sites._runtime._store import Driver
-from decentral_jax.transforms._block_rule import kept_share
 
 logger = logging.getLogger("decentral_jax.sites")
 

@@ -175,8 +175,7 @@ class SimulatedSite:
         self._spoil = spoil
         self.pacing = Pacing(PERIOD, overlap, 0, world.steps)
         self.background = PeriodicBackground(name, job, world.timing)
-        self.background.model = world.new_model()
-        self.background.own = OwnBytes()
+        self.background.use_arrays(world.new_model(), OwnBytes())
         world.on_start(self)
         self._discard()
 

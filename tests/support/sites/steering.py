@@ -40,8 +40,7 @@ class Steering:
             UPLOADS.clear()
 
     def on_start(self, site):
-        site.background.keep_every = KEEP_EVERY
-        site.background.copy_model = site.background.model.dump
+        site.background.keep_regularly(KEEP_EVERY, site.background.model.dump)
 
     def on_step(self, site):
         if self.random.random() < 0.1:

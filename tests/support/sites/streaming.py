@@ -97,8 +97,7 @@ class StreamingSite:
             name, job, world.timing, overlap, bytes_per_hour, lambda: world.now
         )
         self.background.world = world
-        self.background.model = world.new_model()
-        self.background.own = OwnOffers()
+        self.background.use_arrays(world.new_model(), OwnOffers())
         world.on_start(self)
         self._squared_norms = [1.0] * world.fragments
         self._unchecked = 0  # steps

@@ -11,7 +11,7 @@ import numpy as np
 from jax import lax
 
 from decentral_jax._core.numbers import PyTree, widened
-from decentral_jax.transforms._block_rule import Blocks, message_bytes
+from decentral_jax._rules.block_rule import Blocks, message_bytes
 
 # A leaf with fewer blocks per fragment is joined with others before it is divided.
 FEWEST_BLOCKS = 16

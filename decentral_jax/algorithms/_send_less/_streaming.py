@@ -10,13 +10,13 @@ import optax
 
 from decentral_jax import transforms
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._rules.block_rule import Rule
+from decentral_jax._rules.turns import entry_bits, fitting_turns
+from decentral_jax.algorithms._send_less._shortened_steps import ShortenedSteps
 from decentral_jax.transforms._adaptive_momentum import clip_agreement
-from decentral_jax.transforms._block_rule import Rule
 from decentral_jax.transforms._changed_period import with_summed_steps
 from decentral_jax.transforms._guards import guarded
 from decentral_jax.transforms._local_optimizer import Optimizer
-from decentral_jax.transforms._shortened_steps import ShortenedSteps
-from decentral_jax.transforms._turns import entry_bits, fitting_turns
 
 
 def streamed(

@@ -19,8 +19,8 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from decentral_jax.transforms import _block_rule
-from decentral_jax.transforms._block_rule import squared_norms
+from decentral_jax._rules import block_rule
+from decentral_jax._rules.block_rule import squared_norms
 
 # Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024. The
 # polynomial takes singular values to between 0.7 and 1.2, small ones as fast as it can.
@@ -47,7 +47,7 @@ class Rule(NamedTuple):
 class Change(NamedTuple):
     """A worker's change of a tile, compressed."""
 
-    turns: _block_rule.Message  # with the sign of a gradient
+    turns: block_rule.Message  # with the sign of a gradient
     growths: jax.Array  # shape=(rows, 1), dtype=bfloat16
 
 
@@ -77,7 +77,7 @@ class Move(NamedTuple):
 
 def message_bytes(rows: int, columns: int, *, is_mean: bool = False) -> int:
     """Returns the bytes of a `Change`, or of a `Mean`."""
-    return _block_rule.message_bytes(rows, columns) + 2 * rows + 2 * is_mean
+    return block_rule.message_bytes(rows, columns) + 2 * rows + 2 * is_mean
 
 
 def change(common: jax.Array, difference: jax.Array) -> Change:
@@ -126,7 +126,7 @@ def merge(
 
 def terms_of(change: Change, like: jax.ShapeDtypeStruct) -> Sums:
     """Decodes the change of a tile, which has the shape and the dtype of `like`."""
-    turns = _block_rule.decode(change.turns, like)
+    turns = block_rule.decode(change.turns, like)
     growths = change.growths.astype(like.dtype)
     return Sums(turns, jnp.abs(turns), squared_norms(turns), growths)
 
@@ -134,7 +134,7 @@ def terms_of(change: Change, like: jax.ShapeDtypeStruct) -> Sums:
 def move_of(sums: Sums, shares: jax.Array, rule: Rule) -> Move:
     """Flattens the mean turn. Of the weights `shares`, only the norm matters."""
     mean, spread = sums.turns, jnp.sum(sums.squared_norms)
-    agreement = _block_rule.agreement_of(mean.reshape(-1), spread, shares)[0]
+    agreement = block_rule.agreement_of(mean.reshape(-1), spread, shares)[0]
     agreement = agreement.astype(mean.dtype)
     # What the gain adds is flat. So one worker alone, or equal ones, lose nothing.
     flat = jnp.where(sums.magnitudes != 0, flattened(mean, rule.iterations), 0)
@@ -151,7 +151,7 @@ def compressed(move: Move) -> Mean:
 def decoded(mean: Mean, like: jax.Array | jax.ShapeDtypeStruct) -> Move:
     """Undoes `compressed`, for a tile with the shape and the dtype of `like`."""
     (turns, growths), agreement = mean
-    turn = _block_rule.decode(turns, like)
+    turn = block_rule.decode(turns, like)
     return Move(turn, growths.astype(like.dtype), agreement.astype(like.dtype))
 
 
@@ -221,7 +221,7 @@ def outer_step(
 
 
 def _compressed(turns: jax.Array, growths: jax.Array) -> Change:
-    return Change(_block_rule.encode(turns), growths.astype(jnp.bfloat16))
+    return Change(block_rule.encode(turns), growths.astype(jnp.bfloat16))
 
 
 def _dot(a: jax.Array, b: jax.Array) -> jax.Array:

@@ -7,10 +7,10 @@ import optax
 from decentral_jax import transforms
 from decentral_jax._core.checks import check_trees, require_params
 from decentral_jax._exchange.axis import AxisName
-from decentral_jax.algorithms._send_less_period import period_for
+from decentral_jax._rules.turns import entry_bits
+from decentral_jax.algorithms._send_less._period import period_for
 from decentral_jax.transforms._flat_exchange import exchanged_bytes
 from decentral_jax.transforms._local_optimizer import Optimizer
-from decentral_jax.transforms._turns import entry_bits
 
 
 def with_flat_rule(

@@ -22,9 +22,11 @@ from decentral_jax._core.checks import (
     require_params,
 )
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
-from decentral_jax.algorithms._send_less_flat import with_flat_rule
-from decentral_jax.algorithms._send_less_period import period_for
-from decentral_jax.algorithms._send_less_streaming import streamed
+from decentral_jax._rules.turns import entry_bits
+from decentral_jax.algorithms._send_less._flat import with_flat_rule
+from decentral_jax.algorithms._send_less._period import period_for
+from decentral_jax.algorithms._send_less._shortened_steps import ShortenedSteps
+from decentral_jax.algorithms._send_less._streaming import streamed
 from decentral_jax.transforms._adaptive_momentum import clip_agreement
 from decentral_jax.transforms._changed_period import (
     average_with_any_period,
@@ -36,8 +38,6 @@ from decentral_jax.transforms._local_optimizer import (
     OptimizerLike,
     local_optimizer,
 )
-from decentral_jax.transforms._shortened_steps import ShortenedSteps
-from decentral_jax.transforms._turns import entry_bits
 
 __all__ = ["send_less"]
 
