@@ -8,10 +8,10 @@ import ast
 import textwrap
 from pathlib import Path
 
-from benchmarks.support import command
+from experiments.support import command
 
 FOLDER = Path(__file__).parent
-SUBJECTS = "race", "peers", "sites", "speed", "quality", "tpu", "correctness"
+SUBJECTS = "race", "peers", "sites", "speed", "tpu", "correctness"
 START = """\
 Where to start
 

@@ -22,10 +22,10 @@ from jax import lax
 
 import decentral_jax as dj
 from benchmarks.correctness import problem
-from benchmarks.support import command
-from benchmarks.support.tables import print_table
-from benchmarks.support.training import apply_gradients
 from experiments.errors import UsageError
+from experiments.support import command
+from experiments.support.tables import print_table
+from experiments.support.training import apply_gradients
 
 RING = dj.topology.from_matrix(problem.MIXING)
 LARGEST = dj.compression.top_k(k=problem.KEPT)

@@ -13,8 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 
 import decentral_jax as dj
-from benchmarks.support import command
-from benchmarks.support.tables import print_table
+from experiments.support import command
+from experiments.support.tables import print_table
 from tests.support import trajectories
 from tests.support.layouts import named, nested_vmap
 from tests.support.registry import ALGORITHMS

@@ -1,1 +1,1 @@
-"""Peers: unequal speeds, failures, real sizes, and the cost of a step."""
+"""Peers: runs with failures."""

@@ -1,4 +1,4 @@
-"""The task of the small benchmarks of peers: logistic regression on the digits."""
+"""The task of `benchmarks.peers.failures`: logistic regression on the digits."""
 
 import functools
 from typing import Any

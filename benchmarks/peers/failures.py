@@ -40,10 +40,10 @@ import decentral_jax as dj
 from benchmarks.network.hosts import started, wait_until
 from benchmarks.network.namespaces import Hosts
 from benchmarks.peers import digits
-from benchmarks.support import command
 from benchmarks.support.group import Group
-from benchmarks.support.tables import median_and_range, print_table
 from decentral_jax.processes._environment import KEY
+from experiments.support import command
+from experiments.support.tables import median_and_range, print_table
 
 HOST = str(Path(__file__).with_name("failure_host.py"))
 KINDS = "killed", "stopped", "cut", "moved"

@@ -38,10 +38,10 @@ from benchmarks.race.task import (
     TASKS,
     WEIGHT_DECAY,
 )
-from benchmarks.support import command
 from decentral_jax.planning import Network
 from experiments import pages, report
 from experiments.errors import UsageError
+from experiments.support import command
 
 SEEDS = 3
 

@@ -34,12 +34,12 @@ from benchmarks.race.machine import LONGEST_START
 from benchmarks.race.simulation import simulate, texts
 from benchmarks.race.task import MACHINES, MAIN, MOST_STEPS, STEP_SECONDS, TASKS
 from benchmarks.sites.bucket import Bucket
-from benchmarks.support import command
 from benchmarks.support.group import ENVIRONMENT, ROOT
 from benchmarks.support.interpreters import require
 from experiments.__main__ import FAST_COMPILING
 from experiments.errors import UsageError
 from experiments.quality.data import Examples
+from experiments.support import command
 
 TUNING_SEED = 100
 LONGEST_HEAT = 3600.0  # seconds

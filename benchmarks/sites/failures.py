@@ -37,10 +37,10 @@ import numpy as np
 
 import decentral_jax as dj
 from benchmarks.sites.bucket import Bucket
-from benchmarks.support import command
-from benchmarks.support.tables import print_table
 from decentral_jax.sites._arrays import _fragments
 from experiments.errors import UsageError
+from experiments.support import command
+from experiments.support.tables import print_table
 
 SITES = 3
 GRACE = 2.0

@@ -25,9 +25,9 @@ from flax.linen.fp8_ops import OVERWRITE_WITH_GRADIENT
 from flax.training.train_state import TrainState
 
 import decentral_jax as dj
-from benchmarks.support import command
 from benchmarks.support.master_weights import with_master_weights
-from benchmarks.support.tables import print_table
+from experiments.support import command
+from experiments.support.tables import print_table
 
 STEPS = 600
 SITES = 3

@@ -16,7 +16,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from benchmarks.support import command, timing, versions
+from benchmarks.support import versions
+from experiments.support import command
+from experiments.support.tables import machine
 
 LEAVES = 150
 CALLS = 100  # in one measurement
@@ -59,7 +61,7 @@ def main() -> None:
         low, ratio, high = np.percentile(ours / theirs, [25, 50, 75])
         medians = f"{np.median(ours):.2f} | {np.median(theirs):.2f}"
         print(f"| {name} | {medians} | {ratio:.2f} ({low:.2f} to {high:.2f}) |")
-    print(f"\n{timing.machine()}")
+    print(f"\n{machine()}")
 
 
 if __name__ == "__main__":

@@ -30,12 +30,12 @@ import optax
 
 import decentral_jax as dj
 from benchmarks.sites.network import Network, slow_links
-from benchmarks.support import command
-from benchmarks.support.tables import print_table
 from experiments.quality import training, worth
 from experiments.quality.data import BATCH_TEXTS, Folders
 from experiments.quality.measuring import best_rate
 from experiments.quality.tasks import ALONE
+from experiments.support import command
+from experiments.support.tables import print_table
 
 TASK = worth.LONG_TASKS["language"]
 SITES, SLOW, LATE = 4, 2, 3

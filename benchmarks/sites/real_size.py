@@ -29,9 +29,9 @@ import jax.numpy as jnp
 import numpy as np
 
 import decentral_jax as dj
-from benchmarks.support import command
 from benchmarks.support.real_size import SHAPES, memory, reset_peak_memory
-from benchmarks.support.tables import print_table
+from experiments.support import command
+from experiments.support.tables import print_table
 
 SITES = 4
 KINDS = "default", "flat", "period"

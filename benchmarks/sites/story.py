@@ -29,10 +29,10 @@ from flax import nnx
 from sklearn.datasets import load_digits
 
 import decentral_jax as dj
-from benchmarks.support import command
-from benchmarks.support.tables import print_table
 from decentral_jax.sites._protocol._history import kept_rounds
 from decentral_jax.sites._runtime._reader import Reader
+from experiments.support import command
+from experiments.support.tables import print_table
 
 STEPS = 400
 LONGER = 600  # steps of the extended run, and of the undisturbed one

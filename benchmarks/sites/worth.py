@@ -26,13 +26,13 @@ import optax
 
 import decentral_jax as dj
 from benchmarks.sites.network import slow_links
-from benchmarks.support import command
-from benchmarks.support.tables import print_table
 from experiments.quality import training, worth
 from experiments.quality.data import Folders
 from experiments.quality.links import flat_rule_of_sites
 from experiments.quality.measuring import best_rate
 from experiments.quality.tasks import ALONE, Task, Variant
+from experiments.support import command
+from experiments.support.tables import print_table
 from experiments.training.resuming import Memory
 
 TASK = worth.LONG_TASKS["language"]

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 
-from benchmarks.support import command
+from experiments.support import command
 
 # The benchmarks with options that shorten them, in the order of their importance.
 PARTS = {

@@ -20,9 +20,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from benchmarks.support import command
-from benchmarks.support.tables import median_and_range, print_table
 from decentral_jax import engine
+from experiments.support import command
+from experiments.support.tables import median_and_range, print_table
 
 
 def main() -> None:

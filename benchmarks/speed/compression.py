@@ -19,12 +19,13 @@ import numpy as np
 import optax
 
 import decentral_jax as dj
-from benchmarks.support import command, versions
-from benchmarks.support.tables import print_table
+from benchmarks.support import versions
 from benchmarks.support.timing import in_turn, stepper
-from benchmarks.support.training import Carry, apply_gradients
 from decentral_jax._core.wording import counted
 from decentral_jax._exchange.axis import WorkerAxis
+from experiments.support import command
+from experiments.support.tables import print_table
+from experiments.support.training import Carry, apply_gradients
 
 SGD = optax.sgd(0.01, momentum=0.9)
 Steps = dict[str, optax.GradientTransformation]

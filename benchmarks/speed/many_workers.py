@@ -12,10 +12,10 @@ import numpy as np
 from jax import lax
 
 import decentral_jax as dj
-from benchmarks.support import command
-from benchmarks.support.tables import print_table, print_times
 from benchmarks.support.timing import in_turn
-from benchmarks.support.training import cross_entropy, train_step
+from experiments.support import command
+from experiments.support.tables import print_table, print_times
+from experiments.support.training import cross_entropy, train_step
 from experiments.training.models import MLP
 
 COUNTS = (8, 16, 32, 64, 128, 256, 512, 1024)

@@ -15,9 +15,9 @@ import numpy as np
 from jax import lax
 
 import decentral_jax as dj
-from benchmarks.support import command
-from benchmarks.support.tables import print_times
 from benchmarks.support.timing import in_turn
+from experiments.support import command
+from experiments.support.tables import print_times
 from experiments.training import models, ordered, tasks
 
 BATCH = 4

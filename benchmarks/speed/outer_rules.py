@@ -15,10 +15,10 @@ import jax
 import numpy as np
 
 import decentral_jax as dj
-from benchmarks.support import command
 from benchmarks.support.real_size import SHAPES
-from benchmarks.support.tables import print_table
-from benchmarks.support.training import apply_gradients
+from experiments.support import command
+from experiments.support.tables import print_table
+from experiments.support.training import apply_gradients
 
 WORKERS = 2
 RULES = "adaptive", "flat"

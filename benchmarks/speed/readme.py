@@ -19,10 +19,10 @@ from flax import nnx
 from jax import lax
 
 import decentral_jax as dj
-from benchmarks.support import command
-from benchmarks.support.tables import print_times
 from benchmarks.support.timing import in_turn
-from benchmarks.support.training import train_step_with_loss
+from experiments.support import command
+from experiments.support.tables import print_times
+from experiments.support.training import train_step_with_loss
 
 RATE = 3e-3
 PERIOD = 16

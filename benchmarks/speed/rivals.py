@@ -22,12 +22,12 @@ import sys
 
 import numpy as np
 
-from benchmarks.support import command
 from benchmarks.support.group import ENVIRONMENT, Group
 from benchmarks.support.interpreters import modules, package_versions
-from benchmarks.support.tables import print_times
 from decentral_jax._core.wording import counted
 from experiments.errors import UsageError
+from experiments.support import command
+from experiments.support.tables import print_times
 
 # Hidden widths of the MLP 784-H-H-H-10, by approximate number of parameters.
 WIDTHS = {1_000_000: 560, 10_000_000: 2048}

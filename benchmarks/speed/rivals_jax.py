@@ -16,7 +16,7 @@ from jax import lax
 from jax.sharding import AxisType, Mesh, PartitionSpec
 
 import decentral_jax as dj
-from benchmarks.support.training import train_step
+from experiments.support.training import train_step
 
 WIDTH = int(sys.argv[1])
 RATE = 0.01

@@ -15,9 +15,9 @@ import numpy as np
 import optax
 
 import decentral_jax as dj
-from benchmarks.support import command
-from benchmarks.support.tables import print_table
-from benchmarks.support.training import apply_gradients, next_token_loss
+from experiments.support import command
+from experiments.support.tables import print_table
+from experiments.support.training import apply_gradients, next_token_loss
 from experiments.training.models import Transformer
 
 VOCABULARY = 50_257

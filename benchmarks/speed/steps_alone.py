@@ -21,11 +21,11 @@ import optax
 from jax import lax
 
 import decentral_jax as dj
-from benchmarks.support import command
-from benchmarks.support.tables import print_times
 from benchmarks.support.timing import in_turn, stepper
-from benchmarks.support.training import cross_entropy, train_step
 from decentral_jax._core.wording import counted
+from experiments.support import command
+from experiments.support.tables import print_times
+from experiments.support.training import cross_entropy, train_step
 from experiments.training.models import MLP
 
 NEVER = 1_000_000  # a period longer than any run
@@ -36,7 +36,6 @@ def main() -> None:
     parser = command.parser(__doc__)
     parser.add_argument("--repeats", type=int, default=21)
     repeats = parser.parse_args().repeats
-    command.allow_many_compilations()
     sgd = optax.sgd(0.01)
     hubs = dj.topology.ring(4)
     variants = {

@@ -10,8 +10,6 @@ from typing import Any
 import jax
 import numpy as np
 
-from experiments.training import provenance
-
 
 def in_turn(
     variants: Mapping[str, Callable[[], Any]], repeats: int, calls: int = 1
@@ -51,8 +49,3 @@ def stepper(step: Callable[..., Any], state: Any, *arguments: Any) -> Callable[[
         return state
 
     return advance
-
-
-def machine() -> str:
-    """Describes the devices, the processor, and the versions of the packages."""
-    return f"{provenance.device()}; {provenance.versions()}"

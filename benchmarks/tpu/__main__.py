@@ -37,13 +37,13 @@ import jax
 import numpy as np
 
 import decentral_jax as dj
-from benchmarks.support import command
-from benchmarks.support.tables import print_table
 from benchmarks.tpu.algorithms import Algorithm, algorithms, between_slices
 from benchmarks.tpu.language_model import SIZES, abstract, fsdp
 from benchmarks.tpu.programs import Program, devices, libtpu_version, programs, size_of
 from decentral_jax._core.wording import counted
 from experiments.errors import UsageError
+from experiments.support import command
+from experiments.support.tables import print_table
 
 
 def main() -> None:

@@ -30,7 +30,6 @@ from benchmarks.speed.compression import (
     step,
     variants,
 )
-from benchmarks.support import command
 from benchmarks.tpu.language_model import SIZES, abstract
 from benchmarks.tpu.programs import (
     devices,
@@ -41,6 +40,7 @@ from benchmarks.tpu.programs import (
 )
 from benchmarks.tpu.schedule import Times
 from decentral_jax._core.numbers import PyTree
+from experiments.support import command
 
 
 def main() -> None:
@@ -60,7 +60,6 @@ def main() -> None:
     def times_of(tx: optax.GradientTransformation) -> Times:
         return times(partial(step, tx), (params, initial_state(tx, params, workers)))
 
-    command.allow_many_compilations()
     unit = times(read_and_write, [params] * 3).total
     alone = times_of(SGD).total
     cells = {}

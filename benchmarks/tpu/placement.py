@@ -23,13 +23,13 @@ import jax.numpy as jnp
 import numpy as np
 
 import decentral_jax as dj
-from benchmarks.support import command
-from benchmarks.support.tables import print_table
 from benchmarks.tpu.links import loads
 from benchmarks.tpu.programs import devices, libtpu_version
 from decentral_jax._exchange.plans import cached_plan
 from decentral_jax.topology import AnyTopology, Topology
 from decentral_jax.workers._placement import Network
+from experiments.support import command
+from experiments.support.tables import print_table
 
 SLICES = ["v5e:2x4", "v5e:4x4", "v5e:4x8", "v5e:8x8", "v5e:16x16", "v5p:4x4x4"]
 

@@ -19,13 +19,13 @@ from jax.experimental import topologies
 from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 import decentral_jax as dj
-from benchmarks.support.training import LossFn, train_step_with_loss
 from benchmarks.tpu.language_model import CONTEXT
 from benchmarks.tpu.schedule import CHIPS, Chip, Schedule, Times
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._exchange.inner import resolve
 from decentral_jax.workers._placement import Network
 from experiments.errors import UsageError
+from experiments.support.training import LossFn, train_step_with_loss
 
 # libtpu otherwise looks for a TPU, and allows only one process at a time.
 ENVIRONMENT = {

@@ -9,7 +9,7 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from benchmarks.quality.advice import LOSS, RING
+from experiments.quality.advice import LOSS, RING
 from tests.support import digits
 from tests.support.pages import code_in, marked
 

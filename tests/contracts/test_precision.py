@@ -1,6 +1,6 @@
 """States integrated over many steps keep their invariants in half precision.
 
-`python -m benchmarks.quality.precision` measures the same over 1e5 steps and several
+`python -m experiments.quality.precision` measures the same over 1e5 steps and several
 seeds.
 """
 
@@ -13,8 +13,8 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from benchmarks.quality import precision
-from benchmarks.quality.precision import BLOCK, RING, TOP, TRACE
+from experiments.quality import precision
+from experiments.quality.precision import BLOCK, RING, TOP, TRACE
 
 STEPS, SEEDS = 4000, 2
 distance = functools.partial(precision.distances, steps=STEPS, seeds=SEEDS)

@@ -168,7 +168,7 @@ def is_set(command):
         assert value in os.environ.get(name, "").split() or ENVIRONMENT[name] == value
 
 
-PARSED = r"python -m (experiments|decentral_jax\.planning|benchmarks(\.[\w.]+)?)( .*)?"
+PARSED = r"python -m ((experiments|benchmarks)[\w.]*|decentral_jax\.planning)( .*)?"
 RECIPES = "tests/documents/test_recipes.py::test_"
 
 # Patterns of commands, and what covers them: a function that checks the arguments, a

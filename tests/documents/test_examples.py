@@ -9,8 +9,8 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from benchmarks.support.examples import load
 from decentral_jax.algorithms import _send_less
+from experiments.support.examples import load
 
 pytestmark = pytest.mark.usefixtures("no_warnings")
 

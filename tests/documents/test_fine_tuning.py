@@ -7,9 +7,9 @@ import sys
 import numpy as np
 import pytest
 
-from benchmarks.quality import fine_tuning as benchmark
-from benchmarks.support.examples import load
 from decentral_jax.sites import __main__ as sites_command
+from experiments.quality import fine_tuning as benchmark
+from experiments.support.examples import load
 
 
 def write_gpt2(folder, positions=32):

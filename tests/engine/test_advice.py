@@ -5,8 +5,8 @@ import numpy as np
 import optax
 import pytest
 
-from benchmarks.quality.advice import BATCH, LOSS, WORKERS, examples, initial_params
 from decentral_jax import engine
+from experiments.quality.advice import BATCH, LOSS, WORKERS, examples, initial_params
 from tests.support import digits
 from tests.support.pages import code_in, marked
 

@@ -13,10 +13,11 @@ from pathlib import Path
 import pytest
 
 import decentral_jax as dj
-from benchmarks.support import command, versions
+from benchmarks.support import versions
 from decentral_jax import launch
 from experiments import catalog, commands, errors
 from experiments.runs.compare import Compare
+from experiments.support import command
 from experiments.training import models
 
 ROOT = Path(__file__).parents[2]

@@ -7,9 +7,9 @@ import jax.numpy as jnp
 import numpy as np
 
 import decentral_jax as dj
-from benchmarks.quality import advice
-from benchmarks.quality.advice import BATCH, LOSS, MODEL, WORKERS, examples
-from benchmarks.support.training import apply_gradients
+from experiments.quality import advice
+from experiments.quality.advice import BATCH, LOSS, MODEL, WORKERS, examples
+from experiments.support.training import apply_gradients
 
 
 def on_one_device():

@@ -10,7 +10,7 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from benchmarks.quality.advice import WORKERS
+from experiments.quality.advice import WORKERS
 from tests.support import digits
 from tests.support.pages import code_in, marked
 

@@ -11,9 +11,9 @@ import pytest
 from flax import nnx
 
 import decentral_jax as dj
-from benchmarks.quality.advice import LOSS, RING, WORKERS, examples, initial_params
-from benchmarks.support.examples import load
-from benchmarks.support.training import train_step
+from experiments.quality.advice import LOSS, RING, WORKERS, examples, initial_params
+from experiments.support.examples import load
+from experiments.support.training import train_step
 from tests.support import digits
 from tests.support.pages import code_in, marked
 

@@ -22,16 +22,16 @@ import jax.numpy as jnp
 import numpy as np
 
 import decentral_jax as dj
-from benchmarks.support import command
 from experiments import pages, report
 from experiments.data import bert, encoders
 from experiments.quality import worth
 from experiments.quality.data import Data, Folders
 from experiments.quality.tasks import Method, Task
+from experiments.support import command
 from experiments.training import optimizers
 from experiments.training.resuming import Memory
 
-SHOWN_COMMAND = "python -m benchmarks.quality.flat_fine_tuning --text FILE"
+SHOWN_COMMAND = "python -m experiments.quality.flat_fine_tuning --text FILE"
 WORKERS, BATCH, LENGTH, RANK = 4, 2, 32, 8
 RATIO = 200
 TEST_WINDOWS = 128

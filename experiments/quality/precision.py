@@ -1,6 +1,6 @@
 """Measures the error of all algorithms in half precision after many steps.
 
-`python -m benchmarks.quality.precision` trains eight workers whose quadratics have
+`python -m experiments.quality.precision` trains eight workers whose quadratics have
 different optima, with noisy gradients and a constant learning rate, for 1e5 steps and
 five seeds. Each algorithm runs in bfloat16 and float32, and D2 also in float64. The
 benchmark averages the mean model of the workers over the second half of the steps, and
@@ -19,10 +19,10 @@ import numpy as np
 import optax
 
 import decentral_jax as dj
-from benchmarks.support import command
-from benchmarks.support.tables import print_table
-from benchmarks.support.training import apply_gradients
 from decentral_jax._core.wording import counted
+from experiments.support import command
+from experiments.support.tables import print_table
+from experiments.support.training import apply_gradients
 
 N = 8
 SIZE = 6

@@ -1,6 +1,6 @@
-"""The tables of the benchmarks: Markdown that can be pasted into the documentation.
+"""Printed tables, in Markdown that can be pasted into the documentation.
 
-They have the format of the experiments' tables, but appear row by row.
+They have the format of `experiments.text_table`, but appear row by row.
 """
 
 from collections.abc import Generator, Iterable, Mapping, Sequence
@@ -8,8 +8,13 @@ from collections.abc import Generator, Iterable, Mapping, Sequence
 import numpy as np
 from numpy.typing import ArrayLike
 
-from benchmarks.support.timing import machine
 from experiments.text_table import Table
+from experiments.training import provenance
+
+
+def machine() -> str:
+    """Describes the devices, the processor, and the versions of the packages."""
+    return f"{provenance.device()}; {provenance.versions()}"
 
 
 def print_table(

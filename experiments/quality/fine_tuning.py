@@ -28,15 +28,15 @@ import numpy as np
 import optax
 
 import decentral_jax as dj
-from benchmarks.support import command
-from benchmarks.support.examples import load
 from experiments import pages, report
 from experiments.quality.measuring import best_rate
 from experiments.quality.worth import COUNTS, shown, worth
+from experiments.support import command
+from experiments.support.examples import load
 from experiments.text_table import Table
 from experiments.training.resuming import Memory
 
-SHOWN_COMMAND = "python -m benchmarks.quality.fine_tuning --text FILE"
+SHOWN_COMMAND = "python -m experiments.quality.fine_tuning --text FILE"
 SITES = 4
 MACHINES = COUNTS[: COUNTS.index(SITES) + 1]
 LONGEST_START = 600.0  # seconds

@@ -27,10 +27,10 @@ from flax import nnx
 from jax import lax
 
 import decentral_jax as dj
-from benchmarks.support import command
-from benchmarks.support.examples import load
-from benchmarks.support.tables import print_table
-from benchmarks.support.training import train_step
+from experiments.support import command
+from experiments.support.examples import load
+from experiments.support.tables import print_table
+from experiments.support.training import train_step
 
 example: Any = load("character_model")
 example.DTYPES["dtype"] = jnp.float32

@@ -1,7 +1,6 @@
-"""Command lines of the benchmarks: what all of them have in common."""
+"""What the command lines of benchmarks and single experiments have in common."""
 
 import argparse
-import logging
 import sys
 from collections.abc import Callable
 
@@ -28,11 +27,6 @@ def parser(doc: str | None) -> argparse.ArgumentParser:
     result = argparse.ArgumentParser(description=summary(doc), epilog=needs(doc))
     result.add_argument("--version", action="version", version=versions())
     return result
-
-
-def allow_many_compilations() -> None:
-    """Silences the library's warnings, because a comparison compiles many steps."""
-    logging.getLogger("decentral_jax").setLevel(logging.ERROR)
 
 
 def run(main: Callable[[], None]) -> None:

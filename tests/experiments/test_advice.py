@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from benchmarks.quality import advice
+from experiments.quality import advice
 
 # The loss of a model that guesses is ln(10) = 2.3.
 TRAINED = 1.0

@@ -5,9 +5,9 @@ import numpy as np
 import optax
 import pytest
 
-from benchmarks.quality import optimizer_parts
-from benchmarks.quality.tasks import RATES
+from experiments.quality import optimizer_parts
 from experiments.quality.tasks import TASKS
+from experiments.quality.tuned_tasks import RATES
 from tests.support.pages import measured_rows
 
 

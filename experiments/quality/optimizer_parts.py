@@ -1,8 +1,9 @@
 """Compares decay and clipping inside the optimizer of `dj.send_less`, and before it.
 
-`python -m benchmarks.quality.optimizer_parts` trains tasks of the experiment `quality`,
-at the learning rates that it has tuned for the all-reduce: those of SGD with a strong
-weight decay, and some of AdamW with clipping. It prints the test accuracy or loss.
+`python -m experiments.quality.optimizer_parts` trains tasks of the experiment
+`quality`, at the learning rates that it has tuned for the all-reduce: those of SGD with
+a strong weight decay, and some of AdamW with clipping. It prints the test accuracy or
+loss.
 
 Needs MNIST, CIFAR-10, and the Shakespeare text (--data-dir), and Debian's dict-gcide.
 """
@@ -14,12 +15,12 @@ from typing import NamedTuple
 
 import optax
 
-from benchmarks.quality.tasks import RATES, measured
-from benchmarks.support import command
-from benchmarks.support.tables import print_table
 from decentral_jax._core.wording import counted
 from experiments.quality.data import Folders
 from experiments.quality.tasks import ALL_REDUCE, TASKS, Method, Task, Variant
+from experiments.quality.tuned_tasks import RATES, measured
+from experiments.support import command
+from experiments.support.tables import print_table
 from experiments.training.optimizers import WEIGHT_DECAY
 
 

@@ -1,6 +1,6 @@
 """Compares `dj.send_less` with and without `different_data=True`.
 
-`python -m benchmarks.quality.different_data` trains the three tasks of the experiment
+`python -m experiments.quality.different_data` trains the three tasks of the experiment
 `quality` in which the workers hold different data, at the learning rates that the
 experiment has tuned for the all-reduce. It prints the test accuracy or the test loss.
 
@@ -11,13 +11,13 @@ dict-gcide (--dictionary-dir).
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks.quality.tasks import RATES, measured
-from benchmarks.support import command
-from benchmarks.support.tables import print_table
 from decentral_jax._core.wording import counted
 from experiments.quality.data import Folders
 from experiments.quality.tasks import RATIOS, TASKS, Method
+from experiments.quality.tuned_tasks import RATES, measured
 from experiments.runs.quality import Quality
+from experiments.support import command
+from experiments.support.tables import print_table
 
 NAMES = [name for name, task in TASKS.items() if task.different_data]
 

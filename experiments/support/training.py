@@ -1,4 +1,4 @@
-"""The training step of the benchmarks.
+"""The training step of benchmarks and single experiments.
 
 Only baselines whose purpose is their hand-written step have another one.
 """

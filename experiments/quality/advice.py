@@ -1,8 +1,8 @@
 """Trains with and without pieces of the manual's advice.
 
-`python -m benchmarks.quality.advice` provokes each problem that `CASES` lists, and then
-applies the remedy that the manual gives. Eight workers train a network with one hidden
-layer on the digits. The benchmark prints the final loss on the training data.
+`python -m experiments.quality.advice` provokes each problem that `CASES` lists, and
+then applies the remedy that the manual gives. Eight workers train a network with one
+hidden layer on the digits. The benchmark prints the final loss on the training data.
 """
 
 import functools
@@ -15,12 +15,12 @@ import numpy as np
 import optax
 
 import decentral_jax as dj
-from benchmarks.support import command
-from benchmarks.support.tables import print_table
-from benchmarks.support.training import apply_gradients, cross_entropy
 from decentral_jax._core.wording import counted
 from experiments import report
 from experiments.data import images
+from experiments.support import command
+from experiments.support.tables import print_table
+from experiments.support.training import apply_gradients, cross_entropy
 from experiments.training.models import MLP
 
 WORKERS = 8
@@ -229,7 +229,6 @@ def main() -> None:
     parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
     parser.add_argument("--seeds", type=int, default=3)
     options = parser.parse_args()
-    command.allow_many_compilations()
 
     def rows() -> Iterator[list[str]]:
         for name in options.cases:

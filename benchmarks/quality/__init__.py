@@ -1,1 +1,0 @@
-"""Training quality: fine-tuning, short runs, weight decay, and half precision."""
