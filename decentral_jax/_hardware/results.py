@@ -13,7 +13,7 @@ from decentral_jax import algorithms, compression, topology, traces, transforms
 from decentral_jax.workers import Workers
 
 STEPS = 8
-SHAPES = (64, 128), (100,)
+MOST_MATRICES = 64
 # Relative to the usual size of an entry.
 TOLERANCE = 1e-3
 
@@ -23,28 +23,37 @@ Family = tuple[str, Sizes, Callable[[], Any]]
 
 def families(n: int) -> Iterator[Family]:
     """Yields the name, the sizes of the worker axes, and a constructor of each one."""
-    flat, ring, rate = {"workers": n}, topology.ring(n), 0.1
+    one_axis, ring, rate = {"workers": n}, topology.ring(n), 0.1
     sign, blocks = compression.sign(), compression.random_block(4)
-    yield "all-reduce", flat, lambda: algorithms.all_reduce_sgd(rate)
-    yield "gossip", flat, lambda: algorithms.d_psgd(rate, ring)
-    yield "gradient tracking", flat, lambda: algorithms.dsgt(rate, ring)
+    yield "all-reduce", one_axis, lambda: algorithms.all_reduce_sgd(rate)
+    yield "gossip", one_axis, lambda: algorithms.d_psgd(rate, ring)
+    yield "gradient tracking", one_axis, lambda: algorithms.dsgt(rate, ring)
     yield (
         "compressed gossip",
-        flat,
+        one_axis,
         lambda: algorithms.choco_sgd(rate, ring, sign, consensus_rate=0.5),
     )
-    yield "error feedback", flat, lambda: algorithms.def_sgd(rate, blocks)
-    yield "low rank", flat, lambda: algorithms.powersgd(rate, rank=2)
-    yield "local steps", flat, lambda: algorithms.diloco(optax.sgd(rate), period=2)
+    yield "error feedback", one_axis, lambda: algorithms.def_sgd(rate, blocks)
+    yield "low rank", one_axis, lambda: algorithms.powersgd(rate, rank=2)
+    yield "local steps", one_axis, lambda: algorithms.diloco(optax.sgd(rate), period=2)
     yield (
         "send_less",
-        flat,
+        one_axis,
         lambda: algorithms.send_less(rate, ratio=30, num_steps=STEPS),
+    )
+    yield (
+        "flat rule",
+        one_axis,
+        lambda: algorithms.send_less(rate, ratio=30, num_steps=STEPS, outer="flat"),
     )
     hubs = {"hub": 2, "worker": n // 2}
     yield "hubs", hubs, lambda: algorithms.hl_sgd(rate, 2, tau=2, q=2)
     trace = traces.from_speeds(np.linspace(1, 2, n), STEPS)
-    yield "asynchronous", flat, lambda: transforms.asynchronous(optax.sgd(rate), trace)
+    yield (
+        "asynchronous",
+        one_axis,
+        lambda: transforms.asynchronous(optax.sgd(rate), trace),
+    )
 
 
 def _train(tx: Any, targets: list[jax.Array]) -> list[jax.Array]:
@@ -56,7 +65,7 @@ def _train(tx: Any, targets: list[jax.Array]) -> list[jax.Array]:
         updates, opt_state = tx.update(grads, opt_state, params)
         return (optax.apply_updates(params, updates), opt_state), None
 
-    params = [jnp.ones(shape) for shape in SHAPES]
+    params = [jnp.ones(target.shape) for target in targets]
     (params, _), _ = jax.lax.scan(step, (params, tx.init(params)), length=STEPS)
     return params
 
@@ -70,8 +79,10 @@ def _on_workers(**sizes: int) -> tuple[Workers, Any]:
 def difference(tx: Any, sizes: Sizes) -> float:
     """Returns how far a short run on the devices ends from one on a single CPU."""
     workers, train = _on_workers(**sizes)
+    # With the flat rule, each worker merges one of these matrices.
+    shapes = (min(workers.num_workers, MOST_MATRICES), 32, 32), (100,)
     rng = np.random.default_rng(0)
-    targets = [rng.standard_normal((*workers.shape, *x), np.float32) for x in SHAPES]
+    targets = [rng.standard_normal((*workers.shape, *x), np.float32) for x in shapes]
     found = workers.gather(train(tx, workers.shard(targets)))
     on_one: Any = functools.partial(_train, tx)
     for name in reversed(sizes):

@@ -115,9 +115,10 @@ def merge(
       like: Has the shape and the dtype of the tile.
       rule: The numbers of the rule.
     """
+    shares = shares.astype(like.dtype)
 
     def mean_of(arrays: jax.Array) -> jax.Array:
-        factors = shares.astype(like.dtype)[:, None, None]
+        factors = shares[:, None, None]
         return jnp.sum(jnp.where(factors > 0, factors * arrays, 0), 0)
 
     terms = jax.vmap(terms_of, (0, None))(changes, like)

@@ -19,6 +19,7 @@ C = dj.compression
 MOST = {"arc_top_k": 70, "apam_delayed": 90}
 MOST |= dict.fromkeys(["diloco", "noloco", "diloco_fragments"], 25)
 MOST |= dict.fromkeys(["diloco_streaming", "noloco_streaming"], 25)
+MOST["send_less_flat"] = 35  # It cuts each leaf into tiles.
 # One algorithm per family, for the quick run.
 FAMILIES = {"all_reduce_sgd", "d_psgd", "d2", "dsgt", "detag", "defacto", "sgp"}
 FAMILIES |= {"ef_sgd_sign", "def_sgd_block", "cser", "ef21", "powersgd", "beer"}

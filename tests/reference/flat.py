@@ -87,15 +87,24 @@ def exchange(z, m, models, shares, width, period, remaining):
     return z, m, rho if q.any() else None
 
 
-def flat_rule(start, targets, rate, shapes, period, num_steps=None, weights=None):
+def flat_rule(start, targets, rate, *settings):
     """SGD toward `targets[i, t]`. Returns the models and the agreement of each step."""
     n, steps, _ = targets.shape
+    return with_local_steps(
+        start, n, steps, lambda t, x: rate * (x - targets[:, t]), *settings
+    )
+
+
+def with_local_steps(
+    start, n, steps, descent, shapes, period, num_steps=None, weights=None
+):
+    """The same for any optimizer, which subtracts `descent(t, x)` from all models."""
     shares = np.ones(n) if weights is None or not any(weights) else np.array(weights)
     counted, shares = shares > 0, shares[shares > 0] / np.sum(shares)
     z, m, x = start.copy(), np.zeros_like(start), np.tile(start, (n, 1))
     models, agreements, agreement = [], [], 0.0
     for t in range(1, steps + 1):
-        x = x - rate * (x - targets[:, t - 1])
+        x = x - descent(t - 1, x)
         if t % period == 0:
             remaining, rhos, sizes = (num_steps or math.inf) - t, [], []
             for tile, width in tiles_of(shapes):

@@ -17,6 +17,7 @@ from tests.reference import (
     asynchronous,
     averaging,
     compression,
+    flat,
     gossip,
     local_updates,
     send_less,
@@ -484,6 +485,34 @@ def _streaming(ratio, period, different_data, momentum, **fields):
     )
 
 
+# Bytes of the largest tile to seven workers, in both directions: for each of two rows,
+# two bit planes, two levels, and a growth; on the way back with an agreement.
+TILE = 7 * (2 * 2 * (2 + 2 * 2 + 2) + 2)
+
+
+def _flat(ratio, period, num_steps, **fields):
+    """tests/transforms/test_flat_exchange.py has larger models."""
+
+    def reference(g, x, lr, steps):
+        def descent(t, models):
+            rate = lr(t) if callable(lr) else lr
+            return rate * np.array([g(t, i, y) for i, y in enumerate(models)])
+
+        path, _ = flat.with_local_steps(
+            x, 8, steps, descent, [(4,), (2, 3)], period, num_steps
+        )
+        return np.array([np.tile(x, (8, 1)), *path])
+
+    return _algorithm(
+        dj.send_less,
+        reference,
+        ratio=ratio,
+        num_steps=num_steps,
+        outer="flat",
+        **fields,
+    )
+
+
 def _mll(shape, hubs, shares, rates, tau, q):
     """Hubs and workers. The active workers are drawn as in the library."""
     sizes = tuple(shape.values())
@@ -800,6 +829,10 @@ ALGORITHMS = {
     ),
     "send_less_streaming_different_data": _streaming(
         16, 3, True, None, sent=(FRAGMENT, 0, TWO_BITS)
+    ),
+    # It corrects no lasting differences of the data, and all leaves set its period.
+    "send_less_flat": _flat(
+        4, 3, 22, finds_optimum=False, joins_leaves=True, sent=(0, 0, TILE)
     ),
     "mll_sgd": _mll({"hub": 4, "worker": 2}, dj.topology.path(4), None, 0.7, 2, 3),
     "mll_sgd_uneven": _mll(

@@ -71,7 +71,7 @@ def test_training_from_copies_ends_elsewhere_only_if_reported(name, warnings):
         np.mean(run(x, targets)[0], tuple(range(len(sizes)))) for x in (begun, copies)
     )
     dj.Workers(algorithm.shape).replicate(one)
-    assert bool(warnings.messages) == (np.mean((mean - moved) ** 2) > 0.1)
+    assert ("belong together" in warnings.text) == (np.mean((mean - moved) ** 2) > 0.1)
 
 
 def test_arrays_stay_split():

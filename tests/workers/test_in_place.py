@@ -14,7 +14,6 @@ from flax import errors, nnx
 
 import decentral_jax as dj
 from decentral_jax._core.checks import warn_once
-from decentral_jax.workers import _arguments
 from tests.support.layers import linear_layer
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -27,12 +26,6 @@ LAYOUTS = {
     "one each": lambda: dj.Workers(N),
     "inner": lambda: dj.Workers(N, inner={"fsdp": 2}),
 }
-
-
-@pytest.fixture(autouse=True)
-def no_earlier_calls():
-    """The tenth call of `spmd` with one function gets a warning of its own."""
-    _arguments._calls.clear()
 
 
 @pytest.fixture

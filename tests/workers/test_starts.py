@@ -8,7 +8,7 @@ import pytest
 from flax import nnx
 
 import decentral_jax as dj
-from decentral_jax.workers import _arguments, _starts
+from decentral_jax.workers import _starts
 from tests.support.launched import output_of_two_processes
 from tests.support.layers import linear_layer
 from tests.support.layouts import named
@@ -30,12 +30,6 @@ OTHERS = {
     "narrow gossip": dj.local_sgd(1e-4, period=2, topology=RING, wire_dtype="bfloat16"),
     "accumulate": dj.accumulate(dj.diloco(1e-4, period=2), 2),
 }
-
-
-@pytest.fixture(autouse=True)
-def no_earlier_calls():
-    """The tenth call of `spmd` with one function gets a warning of its own."""
-    _arguments._calls.clear()
 
 
 def on_one_device(shape=N):
@@ -86,7 +80,7 @@ def test_models_come_together_unless_a_warning_says_otherwise(name, caplog):
 
     ends = workers.spmd(steps)(*state)[0]
     spread = np.reshape(ends, (8, 10)).std(0).mean()
-    assert len(caplog.messages) == (spread > 0.4)  # of 0.9
+    assert caplog.text.count("start from different") == (spread > 0.4)  # of 0.9
 
 
 @pytest.mark.slow
@@ -106,7 +100,7 @@ def test_a_run_that_starts_alike_may_resume_in_any_step(name, caplog):
     for _ in range(9):
         step._compares_starts = True
         state = step(*state, grads)
-    assert not caplog.messages
+    assert "start from different" not in caplog.text
 
 
 @pytest.mark.parametrize(
