@@ -10,13 +10,11 @@ Compiled programs are kept in `.pytest_cache`, for other tests and for later run
 `--cache-clear` deletes them, and `-p no:cacheprovider` runs without them.
 """
 
-import collections
 import functools
 import gc
 import os
 import signal
 import sys
-import zlib
 
 os.environ["JAX_PLATFORMS"] = "cpu"
 xla_flags = os.environ.get("XLA_FLAGS", "")
@@ -62,29 +60,14 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+# A failed assertion in a helper shows its values, as one in a test does.
+pytest.register_assert_rewrite("tests.support")
+pytest_plugins = ["tests.support.selection"]
 # Checks of released versions run by themselves: `tests/released/check`.
 collect_ignore_glob = ["tests/released*"]
 
 
-def pytest_addoption(parser):
-    parser.addoption(
-        "--all",
-        action="store_true",
-        help="all tests with all cases; without it, and without names of files or "
-        "tests, a quick run leaves out slow tests, and has one case of most others",
-    )
-    parser.addoption(
-        "--part",
-        metavar="K/N",
-        help="the K-th of N parts of all tests, which take about the same time",
-    )
-
-
 def pytest_configure(config):
-    # Processes of pytest-xdist receive the options, but not where arguments came from.
-    option = config.option
-    if config.args_source == config.ArgsSource.ARGS or option.keyword or option.part:
-        option.all = True
     if config.pluginmanager.has_plugin("cacheprovider"):
         keep_compiled_programs(config.cache.mkdir("jax"))
 
@@ -136,41 +119,6 @@ def pytest_sessionfinish():
     """
     gc.collect()
     gc.freeze()
-
-
-def pytest_collection_modifyitems(config, items):
-    if config.option.part:
-        chosen = part(items, *map(int, config.option.part.split("/")))
-    elif not config.option.all:
-        chosen = quick(items)
-    else:
-        return
-    config.hook.pytest_deselected(items=[x for x in items if x not in chosen])
-    items[:] = [x for x in items if x in chosen]
-
-
-def part(items, first, parts):
-    """Returns every N-th test that is slow, and every N-th other test."""
-    slow = [item for item in items if item.get_closest_marker("slow")]
-    others = [item for item in items if not item.get_closest_marker("slow")]
-    return {*slow[first - 1 :: parts], *others[first - 1 :: parts]}
-
-
-def quick(items):
-    """Returns one case of each test that is not slow, and all cases marked `quick`.
-
-    If no case of a test is marked, the name of the test determines its case, so that
-    all tests together meet most algorithms and layouts, and a new test changes nothing
-    for the others.
-    """
-    tests, chosen = collections.defaultdict(list), set()
-    for item in items:
-        if not item.get_closest_marker("slow"):
-            tests[item.nodeid.partition("[")[0]].append(item)
-    for test, cases in tests.items():
-        marked = [item for item in cases if item.get_closest_marker("quick")]
-        chosen.update(marked or [cases[zlib.crc32(test.encode()) % len(cases)]])
-    return chosen
 
 
 @pytest.fixture

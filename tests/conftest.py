@@ -7,9 +7,7 @@ import shlex
 import pytest
 
 from decentral_jax._core import checks
-
-# A failed assertion in a helper shows its values, as one in a test does.
-pytest.register_assert_rewrite("tests.support")
+from tests.support.selection import is_default_run
 
 NAMESPACE_COMMANDS = ("ip", "unshare")
 
@@ -30,7 +28,7 @@ def refused_commands(pytestconfig, tmp_path_factory):
     folder = tmp_path_factory.mktemp("commands")
     log = folder / "refused.txt"
     with pytest.MonkeyPatch.context() as monkeypatch:
-        if not pytestconfig.option.all:
+        if is_default_run(pytestconfig):
             for name in NAMESPACE_COMMANDS:
                 record = f'echo "{name} $*" >> {shlex.quote(str(log))}'
                 (folder / name).write_text(f"#!/bin/sh\n{record}\nexit 1\n")

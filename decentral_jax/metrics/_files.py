@@ -297,9 +297,10 @@ class CSV(_RowFile):
     def _row(self, row: dict[str, float]) -> str:
         if not self._width:
             cells = _header_cells([*map(str, row)])
+            header = csv_line(cells)  # first, because it may refuse a name
             self._columns = _checked_columns(cells, [*map(str, row)])
             self._width = len(cells)
-            return csv_line(cells) + csv_line(row.values())
+            return header + csv_line(row.values())
         values: dict[int, float] = {}
         new: dict[str, float] = {}
         for key, value in row.items():

@@ -130,7 +130,7 @@ def main() -> None:
     workers = dj.Workers(WORKERS, jax.devices()[:1])
     names = "params", "data", "steps", "seeds", "rates", "outers"
     run = workers.spmd(partial(sweep, graphdef=graphdef), shared_argnames=names)
-    data = split(options.text.read_text())
+    data = split(dj.data.read_text(options.text))
     seeds = jnp.arange(options.seeds)
     for (start, params), steps in itertools.product(starts.items(), options.steps):
         losses = [

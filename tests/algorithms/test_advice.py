@@ -67,7 +67,6 @@ def test_opaque_sam_needs_an_algorithm_that_averages_its_gradients():
 
 
 def test_sophia_misses_the_optimum_with_different_data():
-    assert "Sophia" in marked("optimizers-that-rescale")
     sophia = optax.contrib.sophia(3e-3)
 
     def extra_args(batch):

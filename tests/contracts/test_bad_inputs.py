@@ -28,7 +28,7 @@ from tests.support.bad_topologies import HALVES, ONE_PEER, RING
 from tests.support.layouts import compilations, nested_vmap
 from tests.support.registry import ALGORITHMS as ALL_ALGORITHMS
 
-# The quick run has all cases, because they compile next to nothing.
+# The default run has all cases, because they compile next to nothing.
 pytestmark = pytest.mark.quick
 
 T = dj.topology

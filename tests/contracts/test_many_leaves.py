@@ -20,7 +20,7 @@ MOST = {"arc_top_k": 70, "apam_delayed": 90}
 MOST |= dict.fromkeys(["diloco", "noloco", "diloco_fragments"], 25)
 MOST |= dict.fromkeys(["diloco_streaming", "noloco_streaming"], 25)
 MOST["send_less_flat"] = 35  # It cuts each leaf into tiles.
-# One algorithm per family, for the quick run.
+# One algorithm per family, for the default run.
 FAMILIES = {"all_reduce_sgd", "d_psgd", "d2", "dsgt", "detag", "defacto", "sgp"}
 FAMILIES |= {"ef_sgd_sign", "def_sgd_block", "cser", "ef21", "powersgd", "beer"}
 FAMILIES |= {"scaffold", "slowmo", "diloco", "diloco_streaming", "mll_sgd", "apam"}

@@ -112,8 +112,9 @@ def expected_failure(method, recipe, array):
 def cases():
     methods = [name for name in METHODS if name != "all-reduce"]
     for case in itertools.product(methods, RECIPES, real_model.parts(START)):
-        is_quick = case[:2] == ("send_less", "adamw without decay of tables")
-        marks = [pytest.mark.quick if is_quick else pytest.mark.slow]
+        # The methods take the recipes in turn.
+        has_turn = case[1] == RECIPES[methods.index(case[0]) % len(RECIPES)]
+        marks = [pytest.mark.slow if has_turn else pytest.mark.sweep]
         if failure := expected_failure(*case):
             reason, is_far = failure
             marks.append(

@@ -41,7 +41,7 @@ MIDDLE = 16
 
 
 def cases(*quick):
-    """All algorithms in both dtypes. The quick run has some in float32."""
+    """All algorithms in both dtypes. The default run has some in float32."""
     return [
         pytest.param(
             name, dtype, marks=[pytest.mark.quick] * (name in quick and not narrow)

@@ -14,13 +14,14 @@ COMPARED_LAYOUTS = [layout for layout in LAYOUTS if layout != "one_device"]
 
 
 def cases():
-    """All layouts of each algorithm. The quick run has one, but no variants."""
+    """All layouts of each algorithm. The default run has one, and few variants."""
+    constructors = {x.build for x in ALGORITHMS.values() if not x.variant}
     for number, (name, algorithm) in enumerate(ALGORITHMS.items()):
         layouts = ["folded_2"] if algorithm.variant else COMPARED_LAYOUTS
+        is_repeated = algorithm.variant and algorithm.build in constructors
         for i, layout in enumerate(layouts):
-            turn = i == number % len(layouts) and not algorithm.variant
-            marks = [pytest.mark.quick] if turn else []
-            yield pytest.param(name, layout, marks=marks)
+            has_turn = i == number % len(layouts) and not is_repeated
+            yield pytest.param(name, layout, marks=[pytest.mark.quick] * has_turn)
 
 
 @pytest.mark.parametrize(("name", "layout"), list(cases()))

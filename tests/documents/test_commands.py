@@ -121,7 +121,7 @@ def launches(command):
 
 def runs_tests(command):
     """The test files exist, and so do the options."""
-    options = r" (-k (\"[^\"]+\"|\S+)|--all|--part (\d+/\d+|\$\(\.ci/part\)))"
+    options = r" (-k (\"[^\"]+\"|\S+)|--(all|sweeps|store-durations)|--part \S+)"
     words = shlex.split(re.sub(options, "", command))
     for word in words[words.index("pytest") + 1 :]:
         assert word.startswith("tests/")
@@ -229,6 +229,7 @@ COVERED = {
     r"bash keep_running\.sh python train_site\.py \S+": [
         "tests/sites/test_processes.py::test_the_spot_recipe_restarts_and_passes_sigterm_on"
     ],
+    r"python -m tests\.support\.breaks": ["it runs the tests themselves"],
     r"python docs/copies\.py": [
         "tests/documents/test_pages.py::test_pages_show_their_programs"
     ],

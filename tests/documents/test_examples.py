@@ -14,8 +14,7 @@ from experiments.support.examples import load
 
 pytestmark = pytest.mark.usefixtures("no_warnings")
 
-# Bounds on what `main` returns, for each program in docs/examples. The fastest programs
-# come first, because CI runs only the first ones.
+# Bounds on what `main` returns, for each program in docs/examples.
 METRICS = {
     "flax_linen": (0.9, 1.0),
     "flax_nnx": (0.9, 1.0),
@@ -49,7 +48,7 @@ def test_a_method_of_your_own_follows_its_rule():
     load("own_method").main()
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 def test_language_model_learns_with_two_devices_per_worker(standard_promotion):
     module = load("language_model")
     module.DEVICES = 2

@@ -22,7 +22,7 @@ def programs(page):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", list(filter(programs, PAGES[1:])))
-def test_programs_on_pages_run(page, standard_promotion, capsys):
+def test_programs_on_pages_run(page, standard_promotion, capsys, warnings):
     """In their order, as a reader would, and they print the numbers in comments."""
     names: dict = {}
     for program in programs(page):
@@ -35,6 +35,10 @@ def test_programs_on_pages_run(page, standard_promotion, capsys):
             else:
                 assert line == value
         assert len(printed) >= len(told)
+    if page == "docs/reference/checkpoints.md":  # It shows what other workers lose.
+        (message,) = warnings.messages
+        assert "optimizer states that start anew" in message
+        warnings.clear()
 
 
 def test_readme_example_runs_as_printed(capsys, standard_promotion):

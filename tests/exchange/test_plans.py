@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 import decentral_jax as dj
 from decentral_jax._exchange.plans import cached_plan, make_plan, partial_permutations
 
-# The quick run has all cases, because they compile next to nothing.
+# The default run has all cases, because they compile next to nothing.
 pytestmark = pytest.mark.quick
 
 SLOW = [HealthCheck.too_slow]  # a loaded machine is not a failure

@@ -39,7 +39,7 @@ BOUNDED = {
     },
     "they parse what a bounded reader has returned": {
         "_core/text_files.py": "csv.reader",
-        "metrics/_files.py": "csv.reader file.read",
+        "metrics/_files.py": "csv.reader csv.reader file.read",
         "experiments/training/loop.py": "pickle.loads",
         "docs/examples/fine_tuning.py": "json.loads",
     },

@@ -106,7 +106,7 @@ def test_two_metrics_never_share_a_column(tmp_path):
     (tmp_path / "a.csv").write_text("STEP,LOSS\n1,0.5\n")
     with (
         dj.metrics.CSV(tmp_path / "a.csv", 1) as logger,
-        pytest.raises(ValueError, match="got Loss: log all"),
+        pytest.raises(ValueError, match="'Loss' would share one"),
     ):
         logger.log(2, {"loss": 1, "Loss": 2})
 

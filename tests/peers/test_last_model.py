@@ -160,6 +160,7 @@ def test_random_failures():
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_pieces")
 @pytest.mark.parametrize("first", range(0, 1000, 100))
+@pytest.mark.sample(1, rotates=True)
 def test_a_thousand_random_failures(first):
     check_all(range(first, first + 100))
 

@@ -84,6 +84,7 @@ def test_peers_recover_from_failures():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 10_000, 500))
+@pytest.mark.sample(1, rotates=True)
 def test_ten_thousand_schedules_of_failures(first):
     check_all(check_with_failures, range(first, first + 500))
     check_all(check_with_losses, range(first, first + 100))

@@ -11,6 +11,7 @@ from tests.support.paths import ROOT
 PERIOD = 2
 # What the protocol may import.
 PURE = (
+    "abc.",
     "collections.",
     "contextlib.AbstractContextManager.",
     "dataclasses.",

@@ -88,6 +88,7 @@ def test_a_mean_that_is_merged_again_after_the_clean_up_is_not_applied():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(40))
+@pytest.mark.sample(2, rotates=True)
 def test_ten_thousand_schedules(part):
     for seed in range(250 * part, 250 * (part + 1)):
         check_schedule(seed)

@@ -485,13 +485,13 @@ def _streaming(ratio, period, different_data, momentum, **fields):
     )
 
 
-# Bytes of the largest tile to seven workers, in both directions: for each of two rows,
-# two bit planes, two levels, and a growth; on the way back with an agreement.
-TILE = 7 * (2 * 2 * (2 + 2 * 2 + 2) + 2)
+# Bytes of a tile of one row: two bit planes, two levels, and a growth to seven workers,
+# in both directions; on the way back with an agreement.
+TILE = 7 * (2 * (2 * 2 + 2 * 2 + 2) + 2)
 
 
 def _flat(ratio, period, num_steps, **fields):
-    """tests/transforms/test_flat_exchange.py has larger models."""
+    """`period` is that of the trajectories' two leaves; one vector has another."""
 
     def reference(g, x, lr, steps):
         def descent(t, models):
@@ -832,7 +832,7 @@ ALGORITHMS = {
     ),
     # It corrects no lasting differences of the data, and all leaves set its period.
     "send_less_flat": _flat(
-        4, 3, 22, finds_optimum=False, joins_leaves=True, sent=(0, 0, TILE)
+        4, 3, 22, finds_optimum=False, joins_leaves=True, sent=(0, TILE)
     ),
     "mll_sgd": _mll({"hub": 4, "worker": 2}, dj.topology.path(4), None, 0.7, 2, 3),
     "mll_sgd_uneven": _mll(

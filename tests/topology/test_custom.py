@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 import decentral_jax as dj
 from tests.support.topologies import assert_doubly_stochastic, assert_exact_factors
 
-# The quick run has all cases, because they compile next to nothing.
+# The default run has all cases, because they compile next to nothing.
 pytestmark = pytest.mark.quick
 
 T = dj.topology

@@ -8,7 +8,7 @@ import pytest
 import decentral_jax as dj
 from decentral_jax.topology import Topology
 
-# The quick run has all cases, because they compile next to nothing.
+# The default run has all cases, because they compile next to nothing.
 pytestmark = pytest.mark.quick
 
 T = dj.topology

@@ -9,7 +9,7 @@ import pytest
 import decentral_jax as dj
 from tests.support.topologies import STATIC, assert_doubly_stochastic
 
-# The quick run has all cases, because they compile next to nothing.
+# The default run has all cases, because they compile next to nothing.
 pytestmark = pytest.mark.quick
 
 T = dj.topology

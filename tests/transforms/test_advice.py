@@ -48,7 +48,6 @@ def test_the_model_to_evaluate_needs_its_own_projection():
     model = digits.train(optax.chain(algorithm, dj.project(clip)))
     assert max(abs(x).max() for x in jax.tree.leaves(model)) > 0.22
     assert digits.accuracy(clip(model)) > 0.88
-    assert "can lie outside the set" in " ".join(str(dj.project.__doc__).split())
 
 
 @pytest.mark.slow

@@ -1,0 +1,47 @@
+"""Samples and parts of the tests lose nothing that they promise."""
+
+import itertools
+import types
+
+import pytest
+
+from tests.support import selection
+from tests.support.registry import ALGORITHMS
+
+
+class Case:
+    def __init__(self, marker, **params):
+        name = "-".join(map(str, params.values()))
+        self.callspec = types.SimpleNamespace(id=name, params=params)
+        self.nodeid = f"test[{name}]"
+        self.get_closest_marker = {marker.name: marker}.get
+
+
+def values(cases, name):
+    return [case.callspec.params[name] for case in cases]
+
+
+def test_a_sample_has_the_central_algorithms_and_every_layout():
+    product = itertools.product(ALGORITHMS, range(6))
+    chosen = selection.sample(
+        [Case(pytest.mark.sample(9), name=x, layout=k) for x, k in product]
+    )
+    names = set(values(chosen, "name"))
+    assert len(names) == len(chosen) == 9
+    assert names > selection.CENTRAL
+    assert set(values(chosen, "layout")) == set(range(6))
+
+
+def test_successive_commits_have_all_seeds(monkeypatch):
+    cases = [Case(pytest.mark.sample(2, rotates=True), seed=k) for k in range(6)]
+    seeds = []
+    for commits in 7, 8, 9:
+        monkeypatch.setattr(selection, "num_commits", lambda commits=commits: commits)
+        seeds += values(selection.sample(cases), "seed")
+    assert sorted(seeds) == [*range(6)]
+
+
+def test_parts_have_each_file_once_and_similar_durations():
+    durations = {"a": 30, "b": 100, "c": 40}
+    groups = selection.divided({*durations, "new"}, durations, 2)
+    assert groups == [["b"], ["c", "a", "new"]]
