@@ -13,6 +13,7 @@ Stored runs of sites are replayed with these functions, so their results must st
 they are. To tune the rule, change the defaults of `Rule`: a run stores its own numbers.
 """
 
+import functools
 import math
 from typing import NamedTuple
 
@@ -167,10 +168,13 @@ def flattened(matrix: jax.Array, iterations: int) -> jax.Array:
     if rows > columns:  # The products are cheapest along the shorter side.
         return flattened(matrix.T, iterations).T
     linear, cubic, quintic = NEWTON_SCHULZ
+    # An accelerator would otherwise round the factors to 16 or 19 bits.
+    product = functools.partial(jnp.matmul, precision="highest")
 
     def iterate(_, x):
-        square = x @ x.T
-        return linear * x + (cubic * square + quintic * square @ square) @ x
+        square = product(x, x.T)
+        polynomial = cubic * square + product(quintic * square, square)
+        return linear * x + product(polynomial, x)
 
     norm = jnp.linalg.norm(matrix)
     flat = jax.lax.fori_loop(0, iterations, iterate, _divided(matrix, norm))

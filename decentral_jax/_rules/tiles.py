@@ -163,7 +163,7 @@ class Mergers:
         lengths = self._counts.max(0) * sizes
         # Beyond the message are zeros, and not the bytes of another group's tiles.
         messages = jnp.pad(messages, ((0, 0), (0, lengths.max())))
-        starts, counts = self._starts(sizes, worker), jnp.asarray(self._counts)[worker]
+        starts, counts = self._starts(sizes, worker), _row(self._counts, worker)
         groups = []
         for group, (size, length) in enumerate(zip(sizes, lengths, strict=True)):
             part = lax.dynamic_slice_in_dim(messages, starts[group], length, axis=1)
@@ -200,5 +200,11 @@ class Mergers:
         """Returns where each group ends in the message of each worker."""
         return np.cumsum(self._counts * sizes, axis=1)
 
-    def _starts(self, sizes: Sequence[int], worker: jax.Array) -> jax.Array:
-        return jnp.asarray(self._ends(sizes) - self._counts * sizes)[worker]
+    def _starts(self, sizes: Sequence[int], worker: jax.Array) -> list[jax.Array]:
+        return _row(self._ends(sizes) - self._counts * sizes, worker)
+
+
+def _row(table: np.ndarray, worker: jax.Array) -> list[jax.Array]:
+    """Returns a worker's row of a table of integers."""
+    # An array as a constant would fail in JAX in a conditional under an outer vmap.
+    return [lax.select_n(worker, *column) for column in table.T.tolist()]

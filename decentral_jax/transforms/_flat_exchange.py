@@ -212,6 +212,7 @@ def _mean_agreement(
     for mean, group in zip(means, tiles.groups, strict=True):
         has_turned = jnp.any(mean.change.turns.levels != 0, (1, 2, 3))
         weights = math.prod(group.shape[1:]) * has_turned.astype(dtype)
-        sums += jnp.stack([weights @ mean.agreement.astype(dtype), weights.sum()])
+        weighted = jnp.dot(weights, mean.agreement.astype(dtype), precision="highest")
+        sums += jnp.stack([weighted, weights.sum()])
     total, weight = sum_over_parts(sums)
     return total / jnp.maximum(weight, 1)

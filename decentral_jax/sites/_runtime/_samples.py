@@ -61,7 +61,7 @@ class Sample:
     def __init__(self, shards: Sequence[Any], width: int):
         self.shapes = [shard.shape for shard in shards]
         self._rows = np.empty((len(shards), width), np.float32)
-        self._pending: list[tuple[list[int], jax.Array]] = []
+        self._pending: list[tuple[list[int], Any]] = []
         places = collections.defaultdict(list)
         for number, shard in enumerate(shards):
             places[getattr(shard, "sharding", None)].append(number)
