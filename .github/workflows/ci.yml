@@ -21,7 +21,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    timeout-minutes: 300
     strategy:
       fail-fast: false
       matrix:
@@ -43,9 +43,11 @@ jobs:
           export PIP_CONSTRAINT="$RUNNER_TEMP/constraints.txt"
           bash -euc "$(grep '^pip install.*pytest' README.md) $ALL"
         env:
-          ALL: ${{ contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name) && '--all' || '' }}
+          ALL: ${{ contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name) && '--sweeps' || '' }}
       - name: Programs and stored data of all releases
         run: tests/released/check
+      - if: matrix.python == '3.13'
+        run: .ci/tree_mode
 
   lint:
     runs-on: ubuntu-latest

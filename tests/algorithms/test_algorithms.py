@@ -36,6 +36,8 @@ def run(tx, gradients=GRADIENTS, layout="vmap"):
     return LAYOUTS[layout](worker)(gradients)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(37)
 @pytest.mark.parametrize(
     "layout", [pytest.param("vmap", marks=pytest.mark.slow), "shard_map"]
 )
@@ -55,6 +57,7 @@ def test_no_algorithm_broadcasts_implicitly(name, layout):
         assert jax.eval_shape(step, params) == params
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["combine_then_adapt", "adapt_then_combine"])
 def test_tracker_mean_is_gradient_mean(order):
     _, state = run(dj.track_gradients(RING, order=order))
@@ -62,6 +65,7 @@ def test_tracker_mean_is_gradient_mean(order):
     np.testing.assert_allclose(tracked, GRADIENTS.mean(0), atol=1e-6)
 
 
+@pytest.mark.slow
 def test_detag_tracker_mean_is_phase_gradient_mean():
     _, state = run(dj.detag(0.1, RING, rounds=4))
     phases = GRADIENTS.reshape(8, 3, 4, 3).mean(2).mean(0)
@@ -69,6 +73,7 @@ def test_detag_tracker_mean_is_phase_gradient_mean():
     np.testing.assert_allclose(tracked, phases, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_detag_at_phase_end_is_the_same():
     spread, _ = run(dj.detag(optax.sgd(0.1, momentum=0.9), RING, rounds=4))
     at_end, state = run(
@@ -93,6 +98,7 @@ def test_schedules_of_detags_optimizer_count_phases(standard_promotion):
     np.testing.assert_array_equal(counts[0], np.repeat([0, 1, 2, 3], 4)[1:13])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["d_psgd_atc", "d2", "dsgt_atc", "detag", "defacto"])
 def test_complete_graph_follows_the_mean_gradient(name):
     """On a complete graph, one round averages, so workers agree up to rounding."""
@@ -103,6 +109,7 @@ def test_complete_graph_follows_the_mean_gradient(name):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_4"])
 def test_all_reduce_is_bitwise_equal_on_all_workers(layout, standard_promotion):
     tx = dj.all_reduce_sgd(optax.adam(0.1))
@@ -112,6 +119,7 @@ def test_all_reduce_is_bitwise_equal_on_all_workers(layout, standard_promotion):
         np.testing.assert_array_equal(params, np.broadcast_to(params[:1], params.shape))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("curvature", [0.0, 1.0])
 @pytest.mark.parametrize(("dtype", "bound"), [("float32", 1e-5), ("bfloat16", 2**-6)])
 def test_defacto_stays_together_for_many_phases(dtype, bound, curvature):
@@ -135,6 +143,7 @@ def test_defacto_stays_together_for_many_phases(dtype, bound, curvature):
     assert np.abs(params - params.mean(0)).max() < bound
 
 
+@pytest.mark.slow
 def test_gossip_keeps_consensus_in_bfloat16():
     """Workers in bfloat16 agree despite the rounding of `x + (Wx - x)`."""
     x = np.random.default_rng(4).normal(size=(8, 50)).astype(jnp.bfloat16)
@@ -156,6 +165,7 @@ def test_gossip_keeps_consensus_in_bfloat16():
     assert distance[0] < 50**0.5 * 2**-7
 
 
+@pytest.mark.slow
 def test_eval_params_averages_and_finds_a_hidden_model_through_chains():
     class Hidden(tuple):
         def evaluation_params(self, params):
@@ -175,6 +185,7 @@ def test_eval_params_averages_and_finds_a_hidden_model_through_chains():
         evaluate((states, states), params)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tx",
     [
@@ -206,6 +217,7 @@ def test_rounding_does_not_move_the_mean(tx):
     np.testing.assert_allclose(after, start, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_consensus_distance():
     x = np.random.default_rng(5).normal(size=(8, 6)).astype(np.float32)
     measure = jax.vmap(dj.consensus_distance, axis_name="workers")
@@ -256,6 +268,7 @@ COMPRESSED = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("rate", [0.0, 0.1])
 @pytest.mark.parametrize("name", COMPRESSED)
 def test_recommended_consensus_rates_are_stable(name, rate):

@@ -58,6 +58,7 @@ def test_workers_operate_at_their_rates():
     assert np.abs(np.corrcoef(moves) - np.eye(3)).max() < 4 / np.sqrt(4000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_operating_workers_are_equal_in_all_layouts(layout):
     shape = {"hub": 2, "worker": 4}
@@ -72,6 +73,7 @@ def test_operating_workers_are_equal_in_all_layouts(layout):
     assert 0.3 < -here[:, -1].mean() / 20 < 0.7
 
 
+@pytest.mark.slow
 def test_padding_workers_have_no_influence():
     """Sub-networks of two workers and of one, which a fourth worker pads."""
     shares = [[0.2, 0.3], [0.5]]
@@ -95,6 +97,7 @@ def test_padding_workers_have_no_influence():
     np.testing.assert_allclose(found[:, 0], [inside.mean()] * 2, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_the_weighted_mean_is_kept(x64):
     """Gossip between hubs preserves the mean that is weighted with shares."""
     shares = np.random.default_rng(0).dirichlet(np.ones(8)).reshape(4, 2)
@@ -169,6 +172,7 @@ def test_another_seed_activates_other_workers():
     assert not np.array_equal(operating(3), operating(4))
 
 
+@pytest.mark.slow
 def test_extra_arguments_reach_the_optimizer():
     def update(updates, state, params=None, *, value, **extra_args):
         del params, extra_args
@@ -194,6 +198,7 @@ def test_operating_workers_are_drawn_once():
     assert [e.outvars[0].aval.shape for e in bits] == [(8,)]
 
 
+@pytest.mark.slow
 def test_half_precision_of_many_workers_is_added_in_float32():
     tx = dj.multi_level(dj.topology.complete(1), tau=1, q=1)
 
@@ -205,6 +210,7 @@ def test_half_precision_of_many_workers_is_added_in_float32():
     np.testing.assert_allclose(np.float32(found), 1, atol=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [dj.topology.complete(1), dj.topology.ring(4)])
 @pytest.mark.parametrize("shared", [False, True])
 def test_equal_models_in_half_precision_stay_equal(topology, shared):
@@ -222,6 +228,7 @@ def test_equal_models_in_half_precision_stay_equal(topology, shared):
     np.testing.assert_array_equal(found, models)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["vmap", "folded_4"])
 def test_the_evaluated_model_is_the_weighted_mean(layout):
     """Also between averages, and whatever a padding worker holds."""
@@ -238,6 +245,7 @@ def test_the_evaluated_model_is_the_weighted_mean(layout):
     np.testing.assert_allclose(found, np.full(8, expected), rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_devices", [1, 4, 8])
 def test_all_reduce_in_machines_is_diloco_with_larger_batches(
     num_devices, standard_promotion

@@ -101,6 +101,7 @@ SPECIAL_CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", SPECIAL_CASES)
 def test_special_cases_coincide(case, x64):
     """Equal up to the last digits of float64, because the order of sums differs."""
@@ -109,6 +110,7 @@ def test_special_cases_coincide(case, x64):
     np.testing.assert_allclose(special, plain, rtol=0, atol=2e-15)
 
 
+@pytest.mark.slow
 def test_slow_rates_belong_to_the_step_of_the_exchange():
     """The fourth step exchanges, and is the last one with a slow rate above 0."""
     tx = dj.slowmo(0.1, period=4, slow_rate=lambda step: jnp.where(step < 4, 1.0, 0.0))
@@ -127,6 +129,7 @@ def test_slow_rates_belong_to_the_step_of_the_exchange():
     np.testing.assert_allclose(path[:, 7], path[:, 3], rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_traffic_of_periodic_averaging():
     all_reduce = {("all-reduce", "workers"): pytest.approx(2 * BYTES * 7 / 8)}
     for tx in (
@@ -154,6 +157,7 @@ ALONE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALONE)
 @pytest.mark.parametrize("layout", ["vmap", "shard_map"])
 def test_local_steps_communicate_nothing(name, layout, standard_promotion):
@@ -205,6 +209,7 @@ def _outside_conds(jaxpr):
                     yield from _outside_conds(inner)
 
 
+@pytest.mark.slow
 def test_workers_agree_bitwise_after_many_periods():
     """The outer model and momentum are bitwise equal after 250 bfloat16 exchanges."""
     tx = dj.diloco(optax.sgd(0.05), period=4)
@@ -225,6 +230,7 @@ def test_workers_agree_bitwise_after_many_periods():
         np.testing.assert_array_equal(leaf, np.broadcast_to(leaf[0], leaf.shape))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["first", "all"])
 def test_a_learning_rate_of_zero_is_harmless(when):
     """SlowMo and quasi-global momentum divide by the rate, which warm-up sets to 0."""
@@ -241,6 +247,7 @@ def test_a_learning_rate_of_zero_is_harmless(when):
         assert (np.abs(path[:, -1]).max() > 0) == (when == "first")
 
 
+@pytest.mark.slow
 def test_push_sum_evaluates_at_the_preserved_mean():
     """With gossip only, models become equal and the mean is preserved."""
     graph = nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2), (2, 3), (3, 0)])
@@ -295,6 +302,7 @@ def test_updates_take_the_dtype_of_the_parameters(name, standard_promotion):
     assert jax.eval_shape(nested_vmap(step, shape), grads, params) == params
 
 
+@pytest.mark.slow
 def test_the_outer_optimizer_sees_the_common_model():
     """The outer optimizer's weight decay uses z, not the workers' mean."""
     outer = optax.chain(optax.add_decayed_weights(0.5), optax.sgd(1.0))
@@ -355,6 +363,7 @@ def test_outer_hyperparameters_may_be_wider_than_the_parameters(
     assert jax.eval_shape(step, jnp.ones((2, 3), jnp.float32)).dtype == jnp.float32
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [dj.local_sgd, dj.scaffold, lambda rate, period: dj.diloco(rate, period=period)],
@@ -377,6 +386,7 @@ def test_the_common_model_is_a_copy():
     assert not state.start.is_deleted()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [1, 2, 3, 7])
 def test_fragments_are_every_third_row(rows):
     """Each step averages other rows, also of leaves with less than one per fragment."""
@@ -422,6 +432,7 @@ TAKES_OPTIMIZER = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TAKES_OPTIMIZER)
 def test_a_rate_is_that_of_sgd(name, x64):
     """A rate equals SGD behind zero weight decay, which needs params."""
@@ -432,6 +443,7 @@ def test_a_rate_is_that_of_sgd(name, x64):
     np.testing.assert_array_equal(run(make(optimizer), shape), plain)
 
 
+@pytest.mark.slow
 def test_momentum_is_kept_if_the_rate_is_zero():
     tx = dj.qg_dsgdm(lambda t: jnp.where(t == 1, 0.0, 0.1), dj.topology.ring(8))
 
@@ -449,6 +461,7 @@ def test_momentum_is_kept_if_the_rate_is_zero():
     np.testing.assert_array_equal(first, second)
 
 
+@pytest.mark.slow
 def test_push_sum_evaluates_at_the_preserved_mean_before_consensus():
     """The evaluated model is the mean even while models differ."""
     graph = nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2), (2, 3), (3, 0)])
@@ -479,6 +492,7 @@ def test_half_precision_is_weighted_in_float32():
     np.testing.assert_array_equal(state.evaluation_params(x), expected)
 
 
+@pytest.mark.slow
 def test_state_may_start_inside():
     """`shard_map(check_vma=True)` types a state from `init` inside as not varying."""
     tx = dj.slowmo(optax.sgd(0.1, momentum=0.9), period=4)
@@ -487,6 +501,7 @@ def test_state_may_start_inside():
     np.testing.assert_allclose(found, expected, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_defaults_of_the_papers():
     found = run(dj.slowmo(optax.sgd(0.1, momentum=0.9), period=3), dtype=jnp.float32)
     expected = run(
@@ -563,7 +578,7 @@ def test_multisteps_itself_is_refused_with_a_remedy():
     dj.local_sgd(wrapped.gradient_transformation(), period=2)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("wrap", [optax.chain, dj.measure_agreement])
 @pytest.mark.parametrize(
     "options",
@@ -626,6 +641,7 @@ def test_compressed_displacements(delay):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outer", [None, optax.sgd(0.5, momentum=0.5)])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_averages_of_sampled_clients(layout, outer):
@@ -677,6 +693,7 @@ def test_trimmed_gossip_needs_equal_degrees_in_both_directions():
         dj.trimmed_gossip(topology)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [1e6, np.inf, np.nan])
 @pytest.mark.parametrize("make", [dj.clipped_gossip, dj.trimmed_gossip])
 def test_robust_gossip_limits_hostile_workers(make, value):

@@ -64,6 +64,7 @@ def saving(params, num_workers, **options):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("ratio", "dtype", "different_data", "num_workers"),
     [
@@ -83,6 +84,7 @@ def test_gpt2_saves_the_ratio(ratio, dtype, different_data, num_workers):
     assert ratio <= found <= 1.1 * ratio
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("different_data", [False, True])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("ratio", [30, 200, 1000])
@@ -103,6 +105,7 @@ def test_copies_in_the_state(different_data, copies, dtype):
     assert arrays == [((30, 7), jnp.float32)] * copies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("different_data", "period"), [(False, 2), (True, 4)])
 def test_workers_that_agree_take_the_optimizers_own_steps(different_data, period):
     """From the first exchange on. The schedule counts steps, and not exchanges."""
@@ -115,6 +118,7 @@ def test_workers_that_agree_take_the_optimizers_own_steps(different_data, period
     close(path[0, :, 0], -np.cumsum(scales * np.linspace(1.0, 0.1, 13)[:12]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("different_data", [False, True])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_a_run_without_an_exchange_is_refused_with_a_remedy(dtype, different_data):
@@ -163,6 +167,7 @@ SHAPES = [(47, 383), (4700,), (5,)]
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("ratio", "different_data", "num_steps", "steps", "layout"),
     [
@@ -209,6 +214,7 @@ def test_equals_reference_where_two_bits_lose_something(
         exact(found[0], getattr(expected, name)[1:])
 
 
+@pytest.mark.slow
 def test_the_momentum_remembers_ten_exchanges_of_a_long_period():
     """With a period above 120, 1 - H / 120 would be negative."""
     steps, optima = 3 * 133, normal((N, 8))
@@ -230,6 +236,7 @@ def weighted_step():
     return grads, weights, result
 
 
+@pytest.mark.slow
 def test_weights_of_workers_count():
     """After the momentum has faded, an exchange is the weighted mean."""
     grads, weights, (path, _) = weighted_step()
@@ -321,6 +328,7 @@ def test_with_inner_axes_a_flattened_mix_of_arrays_stays_refused():
         step.eval_shape(workers.replicate(params, specs=specs))
 
 
+@pytest.mark.slow
 def test_the_period_follows_from_the_mean_size_of_an_entry():
     """One small leaf in half precision must not double it."""
     params = {

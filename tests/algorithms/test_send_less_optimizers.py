@@ -50,6 +50,7 @@ def first_update(tx, grads, params, **extra_args):
     return jax.tree.map(lambda x: x[0], updates)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WITH_DECAY)
 def test_a_decay_keeps_its_proportion_to_the_gradient(name, caplog):
     optimizer, divisor = WITH_DECAY[name]
@@ -60,6 +61,7 @@ def test_a_decay_keeps_its_proportion_to_the_gradient(name, caplog):
     assert "decay" not in caplog.text
 
 
+@pytest.mark.slow
 def test_each_array_keeps_its_own_kind_of_step():
     optimizer = optax.partition({0: optax.chain(DECAY, SGD), 1: ADAMW}, [0, 1])
     ones = [jnp.ones(2)] * 2
@@ -68,7 +70,7 @@ def test_each_array_keeps_its_own_kind_of_step():
     np.testing.assert_allclose(found, [sgd / N, adamw], rtol=1e-5)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 def test_sgd_with_weight_decay_reaches_the_optimum():
     """It is at 1 / 1.5. Scaling only the gradient would lead to about 1 / 3."""
     tx = dj.send_less(optax.chain(DECAY, optax.sgd(0.05)), ratio=30, num_steps=400)
@@ -200,6 +202,7 @@ def test_each_spelling_of_a_decay_is_read(name, caplog):
     assert not caplog.messages
 
 
+@pytest.mark.slow
 def test_an_optimizer_that_needs_arguments_is_examined_in_its_first_step(caplog):
     tx = send_less(optax.chain(CLIP, SGD, optax.contrib.reduce_on_plateau()))
     tx.init(jnp.ones(2))

@@ -89,7 +89,7 @@ def counters_of(steps, exchanges, period):
     return read_counters(averaging._replace(count=steps, outer=(pair,)), period)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize(("old", "new"), [(14, 14), (14, 2), (2, 14), (1, 67), (67, 1)])
 def test_the_counters_give_the_old_period_until_the_first_exchange(old, new):
     resumed, waited = np.meshgrid(np.arange(5000, 5200), np.arange(new))
@@ -101,6 +101,7 @@ def test_the_counters_give_the_old_period_until_the_first_exchange(old, new):
     np.testing.assert_array_equal(found.last_period, old)
 
 
+@pytest.mark.slow
 def test_steps_that_were_counted_anew_are_not_taken_for_another_period():
     """As in a state of 55e4256 that had been resumed with other workers."""
     found = counters_of(301, 500 + 301 // 14, 14)

@@ -83,6 +83,7 @@ LAYER += [(3 * WIDTH,), (4 * WIDTH,), *[(WIDTH,)] * 6]
 GPT_2 = [(50257, WIDTH), (1024, WIDTH), *LAYER * 12, (WIDTH,), (WIDTH,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shapes", "ratio", "n", "dtype"),
     [
@@ -102,6 +103,7 @@ def test_all_steps_send_the_same_bytes_and_meet_the_ratio(shapes, ratio, n, dtyp
     assert ratio <= whole / sent[0] < 1.5 * ratio
 
 
+@pytest.mark.slow
 def test_the_correction_for_different_data_counts_toward_the_ratio():
     params = abstract([(16384, 256)])
     tx = streaming(RATE, ratio=200, num_steps=10_000, different_data=True)
@@ -223,6 +225,7 @@ def test_weights_loaded_after_init_are_the_common_model():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("ratio", "num_steps", "n"), [(30, 400, 4), (200, 400, 4), (100, 300, 2)]
 )

@@ -171,6 +171,7 @@ def test_static_fields_do_not_decide_whether_a_field_may_come_or_go(
     assert {"added": "ema is new", "removed": "ema is not used"}[change] in caplog.text
 
 
+@pytest.mark.slow
 def test_a_state_that_training_widens_is_restored_after_one_step(tmp_path):
     workers, params = on_one_device(2), jnp.ones(3, jnp.bfloat16)
     tx = optax.sgd(0.1, momentum=0.9)
@@ -244,6 +245,8 @@ ARRANGEMENTS = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sample(11)
 @pytest.mark.parametrize(
     ("algorithm", "arrangement"), [*itertools.product(ALGORITHMS, ARRANGEMENTS)]
 )

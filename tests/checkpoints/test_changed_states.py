@@ -24,6 +24,7 @@ from tests.support.checkpoint_states import (
 from tests.support.layers import linear_layer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tx", "shape", "message"),
     [
@@ -76,6 +77,7 @@ DIFFERENT = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", DIFFERENT)
 def test_states_of_other_types_are_refused(tmp_path, name):
     workers = dj.Workers(2)
@@ -93,6 +95,7 @@ def test_states_of_other_types_are_refused(tmp_path, name):
             assert checkpoints.restore(saved) is not None
 
 
+@pytest.mark.slow
 def test_a_wider_layer_is_refused_by_its_shape(tmp_path):
     """An nnx layer also has its sizes among its static fields."""
     workers = dj.Workers(2)
@@ -135,6 +138,7 @@ CHANGED_MODELS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("split", [False, True])
 @pytest.mark.parametrize("name", CHANGED_MODELS)
 def test_a_changed_program_continues(tmp_path, caplog, name, split):

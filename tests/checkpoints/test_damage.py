@@ -73,6 +73,7 @@ def check_damaged(folder, expected):
     assert before.items() <= file_contents(folder).items()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

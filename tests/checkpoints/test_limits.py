@@ -114,6 +114,7 @@ def test_notes_of_another_program_are_skipped_and_kept(tmp_path, text):
     assert sorted(os.listdir(tmp_path)) == ["1", "2"]
 
 
+@pytest.mark.slow
 def test_save_accepts_exactly_what_restore_reads(tmp_path, monkeypatch):
     with checkpoints_in(tmp_path, keep=1) as checkpoints:
         checkpoints.save(1, ONES, data="x" * 1000)
@@ -140,6 +141,7 @@ def test_too_many_digests_complete_no_checkpoint(tmp_path, monkeypatch):
         assert checkpoints.restore(ONES).step == 1
 
 
+@pytest.mark.slow
 def test_a_run_of_the_engine_outgrows_its_checkpoints(tmp_path, monkeypatch):
     """The error says how to go on from the last checkpoint."""
 

@@ -13,6 +13,8 @@ from decentral_jax.checkpoints import Checkpoints, _other_workers
 from decentral_jax.checkpoints._arrays import SavedArrays
 from tests.support.checkpoint_states import assert_equal, example_state
 
+pytestmark = pytest.mark.slow
+
 
 def hidden(trace_workers):
     """An optimizer whose state holds the evaluation model."""
@@ -268,3 +270,14 @@ def test_an_injected_rate_that_has_no_effect_is_reported(tmp_path, caplog):
         checkpoints.save(2, *example_state(optax.linear_schedule(1.0, 0.0, 10)))
         checkpoints.restore(*example_state(optax.linear_schedule(0.5, 0.0, 10)))
         assert not caplog.text
+
+
+def test_a_state_that_only_some_workers_share_starts_anew(tmp_path):
+    tx, before, after = optax.trace(0.9), dj.Workers(4), dj.Workers(2)
+    momentum = optax.TraceState(before.shard(jnp.array([[1.0], [1.0], [2.0], [3.0]])))
+    with Checkpoints(tmp_path, before) as checkpoints:
+        checkpoints.save(1, before.replicate(jnp.ones(1)), momentum)
+    fresh = after.replicate((jnp.ones(1), tx.init(jnp.ones(1))))
+    with Checkpoints(tmp_path, after) as checkpoints:
+        found = checkpoints.restore(*fresh, init=tx.init)
+    np.testing.assert_array_equal(found.opt_state.trace, 0)

@@ -119,6 +119,7 @@ def test_a_bucket_that_cannot_be_used(monkeypatch):
         Checkpoints("gs://bucket/run", TWO)
 
 
+@pytest.mark.slow
 def test_unsuitable_folders(tmp_path):
     with error_with("mount any other store, and pass the path of the mount"):
         Checkpoints("s3://bucket/run", TWO)
@@ -196,6 +197,7 @@ def little_space():
         signal.signal(signal.SIGXFSZ, handler)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["wait", "close"])
 def test_a_full_disk(tmp_path, call):
     state = TWO.shard(np.random.default_rng(0).random((2, 50_000), np.float32))
@@ -272,6 +274,7 @@ def test_a_state_to_migrate_differs():
     np.testing.assert_array_equal(state.trace, ONES)
 
 
+@pytest.mark.slow
 def test_an_injected_rate(tmp_path, caplog):
     """This is the only warning with a remedy."""
     tx = optax.inject_hyperparams(optax.sgd)(0.5)
@@ -401,6 +404,7 @@ def test_several_optimizers(tmp_path):
     assert [float(model.bias[1, 0]) for model in found[::2]] == [5, 7]
 
 
+@pytest.mark.slow
 def test_one_init_serves_different_optimizers(tmp_path):
     def init(params):
         """Chooses the optimizer by the parameters, as the manual advises."""

@@ -16,6 +16,7 @@ from tests.support.checkpoint_states import (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("devices", [8, 4, 1])
 def test_round_trip_on_any_layout(tmp_path, devices):
     workers = dj.Workers(8)
@@ -79,6 +80,7 @@ def test_what_nearly_equals_is_stored_for_each_worker(tmp_path, change, monkeypa
     np.testing.assert_array_equal(np.asarray(found).view(np.int32), x.view(np.int32))
 
 
+@pytest.mark.slow
 def test_random_keys(tmp_path):
     """Typed keys, which Orbax cannot write directly."""
     workers = dj.Workers(4)
@@ -103,6 +105,7 @@ def test_nothing_to_restore(tmp_path):
         assert checkpoints.restore(*example_state(workers)) is None
 
 
+@pytest.mark.slow
 def test_saved_arrays_may_be_donated(tmp_path):
     """Donation is safe while the files are still being written."""
     workers = dj.Workers(4)

@@ -28,10 +28,11 @@ from tests.support.paths import ROOT
 
 def test_the_latest_are_kept(tmp_path):
     workers = dj.Workers(4)
-    save(tmp_path, workers, range(5), keep=2)
-    assert sorted(p.name for p in tmp_path.iterdir() if p.is_dir()) == ["3", "4"]
+    save(tmp_path, workers, range(8, 12), keep=2)  # As text, "9" would be the last.
+    assert sorted(p.name for p in tmp_path.iterdir() if p.is_dir()) == ["10", "11"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["same run", "resumed", "another run"])
 def test_saving_a_step_again_loses_nothing(tmp_path, who):
     """Saves a step again, as after a resume, or in a final save after the loop."""
@@ -55,6 +56,7 @@ def test_saving_a_step_again_loses_nothing(tmp_path, who):
     assert restored_step(tmp_path, workers) == 40
 
 
+@pytest.mark.slow
 def test_a_step_below_a_complete_checkpoint_is_refused(tmp_path):
     """`restore` would never return it, although the run would consider it saved."""
     workers = dj.Workers(2)
@@ -71,6 +73,7 @@ def test_a_step_below_a_complete_checkpoint_is_refused(tmp_path):
     assert names_in(tmp_path) == ["100", "20"]
 
 
+@pytest.mark.slow
 def test_only_checkpoints_that_this_run_superseded_are_deleted(tmp_path):
     workers = dj.Workers(2)
     with ocp.CheckpointManager(tmp_path) as manager:
@@ -102,6 +105,7 @@ def test_unfinished_and_damaged_checkpoints_do_not_count_as_kept(tmp_path, caplo
     assert restored_step(tmp_path, workers) == 4
 
 
+@pytest.mark.slow
 def test_interrupted_first_saves_are_deleted(tmp_path, monkeypatch):
     """Each restart without a complete checkpoint begins another run."""
 
@@ -124,6 +128,7 @@ def test_interrupted_first_saves_are_deleted(tmp_path, monkeypatch):
     assert names_in(tmp_path) == ["1.3"]
 
 
+@pytest.mark.slow
 def test_the_previous_checkpoint_stays_until_the_next_is_complete(
     tmp_path, monkeypatch
 ):
@@ -197,6 +202,7 @@ def test_killed_while_hashing(tmp_path, monkeypatch):
     assert names_in(tmp_path) == ["2.1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["orbax", "digests"])
 @pytest.mark.parametrize("when", ["save", "restore", "wait", "close", "exit"])
 def test_background_errors_are_raised(tmp_path, monkeypatch, where, when):
@@ -254,6 +260,7 @@ def test_an_error_inside_the_block_takes_precedence(tmp_path, monkeypatch, caplo
     assert "disk full" in caplog.text
 
 
+@pytest.mark.slow
 def test_an_interrupted_deletion_is_finished_by_the_next(tmp_path, monkeypatch):
     """Whatever a killed process has deleted last, no arrays stay behind."""
     workers = dj.Workers(2)
@@ -273,6 +280,7 @@ def test_an_interrupted_deletion_is_finished_by_the_next(tmp_path, monkeypatch):
     assert names_in(tmp_path) == ["2", "4", "mine.deleted"]
 
 
+@pytest.mark.slow
 def test_no_folder_is_renamed(tmp_path, monkeypatch):
     """Mounted buckets refuse that."""
 

@@ -89,6 +89,7 @@ def named_leaves(trees):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_whole_states_in_one_call(tmp_path, kind):
     """Saves and restores a state with step, statistics, averages, and keys."""
@@ -105,6 +106,8 @@ def test_whole_states_in_one_call(tmp_path, kind):
     assert_equal(*jax.tree.map(as_numbers, (state, saved)))
 
 
+@pytest.mark.slow
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("numbers", [(4, 2), (2, 8)])
 @pytest.mark.parametrize("kind", KINDS)
 def test_whole_states_with_another_number_of_workers(tmp_path, kind, numbers):
@@ -190,6 +193,7 @@ def test_frozen_parameters_with_another_number_of_workers(tmp_path):
         assert checkpoints.restore(state).reset
 
 
+@pytest.mark.slow
 def test_frozen_integers_with_another_number_of_workers(tmp_path):
     """As those of a quantized model, of which only adapters are trained."""
     params = {"adapter": jnp.zeros(4), "base": jnp.arange(4, dtype=jnp.int8)}
@@ -207,6 +211,7 @@ def test_frozen_integers_with_another_number_of_workers(tmp_path):
         np.testing.assert_array_equal(found.params["base"], [range(4)] * number)
 
 
+@pytest.mark.slow
 def test_two_optimizers_with_another_number_of_workers(tmp_path):
     workers, state = nnx_state(4, "generator", "critic")
     with Checkpoints(tmp_path, workers) as checkpoints:
@@ -272,6 +277,7 @@ def test_the_hidden_model_of_whole_states(tmp_path, kind):
     assert compared >= 4
 
 
+@pytest.mark.slow
 def test_equal_keys_are_copied(tmp_path):
     before, after = dj.Workers(2), dj.Workers(4)
     params, key = jnp.zeros(3), jax.random.split(jax.random.key(5))

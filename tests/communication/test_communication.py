@@ -32,7 +32,7 @@ def ppermutes(count, sent):
     return (Collective("ppermute", "workers", count, sent),)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "topology",
     [RING, STAR, T.path(8), T.hypercube(3), T.torus(2, 4), T.exponential(8)],
@@ -69,7 +69,7 @@ def test_average_by_factors_counts_each_factor():
     assert result.bytes_sent == 4 * 2 * BYTES
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", [ONE_PEER, BASE], ids=["one_peer", "base"])
 def test_a_schedule_sends_its_rounds(schedule):
     def fn(x, t):

@@ -51,6 +51,8 @@ def selections(key, x, other, ratio):
 SELECT = jax.jit(selections, static_argnums=3)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(9)
 @pytest.mark.parametrize("shape", [(1,), (7,), (3, 4), (2, 1, 5)])
 @pytest.mark.parametrize("ratio", [1.5, 1.0, 4.0, 1000.0])
 @hypothesis.settings(max_examples=5, deadline=None)
@@ -102,6 +104,7 @@ def test_blocks_are_replaced_under_maps(over_keys):
             np.testing.assert_array_equal(found[1][run, worker], expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "ratio"),
     [((6, 4), 8), ((4, 3, 5), 4), ((9,), 3), ((7, 4), 4), ((5, 3), 1.7)],
@@ -132,6 +135,7 @@ def test_blocks_on_tpu(shape, ratio, monkeypatch):
     jax.tree.map(np.testing.assert_array_equal, found, expected)
 
 
+@pytest.mark.slow
 def test_top_one_chooses_alike_on_every_platform():
     """The first of ties, also of zeros, and NaN as the largest magnitude."""
     columns = [[0, 0, 0], [1, -3, 3], [-0.0, 0, -1], [2, np.nan, np.inf], [-5, 4, 5]]
@@ -143,6 +147,7 @@ def test_top_one_chooses_alike_on_every_platform():
         np.testing.assert_array_equal(chosen, [0, -3, -1, np.nan, -5])
 
 
+@pytest.mark.slow
 def test_blocks_start_anywhere():
     """Every start is equally likely, including those whose block wraps around.
 
@@ -184,6 +189,7 @@ def test_chunked_top_k(shape, k, chunk, bits):
     np.testing.assert_allclose(got, expected.reshape(shape), rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "k", "tile"),
     [((), 1, 64), ((6,), 2, 4), ((12,), 2, 5), ((12, 9), 5, 4), ((10, 128), 32, 64)],
@@ -202,6 +208,7 @@ def test_cosine_top_k(shape, k, tile):
         np.testing.assert_allclose(stacked, [found, 2 * found], atol=2e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "tiles"),
     [((3, 131), 3), ((131, 3), 3), ((2, 65, 96), 8), ((64, 10007), 157)],
@@ -262,6 +269,7 @@ def test_arc_top_k(shape):
     np.testing.assert_allclose(mean[0], expected.mean(0), atol=1e-6)
 
 
+@pytest.mark.slow
 def test_nan_is_the_largest_entry():
     """So that all workers see it, instead of one worker's residual."""
     x = jnp.array([1.0, -jnp.nan, jnp.inf, 3.0])
@@ -271,6 +279,8 @@ def test_nan_is_the_largest_entry():
         assert positions.tolist() == [1]
 
 
+@pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("values", ["normal", "ties", "zeros", "NaN"])
 def test_top_k_of_many_entries(values, dtype):
@@ -296,6 +306,7 @@ def test_top_k_of_many_entries(values, dtype):
     np.testing.assert_array_equal(states.residual[0], left)
 
 
+@pytest.mark.slow
 def test_sign():
     x = jnp.array([3.0, -1.0, 2.0, 0.0, -4.0, 1.0, -1.0, 5.0, -2.0])
     payload = bits, scale = C.sign().compress(KEY, x)
@@ -311,6 +322,7 @@ def test_sign():
     assert not C.sign().decompress(KEY, nothing, jnp.zeros(3)).any()
 
 
+@pytest.mark.slow
 def test_quantize():
     x = jnp.array([[2.0, -2.0, 0.3], [-1.7, 0.0, 1e-3], [0.5, 1.9, -0.61]])
     codecs = [C.quantize(bits) for bits in range(2, 9)]
@@ -341,7 +353,7 @@ def test_quantize():
     assert not np.any(zeros)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [2, 8])
 def test_quantize_to_the_nearest_level(bits):
     x = np.random.default_rng(0).uniform(-2, 2, 4001).astype(np.float32)
@@ -378,6 +390,7 @@ def test_block_quantize(shape, block, bits, dtype):
     np.testing.assert_allclose(found.ravel(), expected, rtol=tolerance)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bits", "error", "shrinkage"), [(1, 0.36, 30.12), (2, 0.12, 15.06)]
 )
@@ -389,6 +402,7 @@ def test_block_quantize_has_its_documented_error_and_size(bits, error, shrinkage
     assert round(x.nbytes / sent, 2) == shrinkage
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [1, 2])
 @pytest.mark.parametrize("outlier", [1e6, np.inf, np.nan])
 def test_block_quantize_keeps_an_outlier_in_its_block(outlier, bits):
@@ -424,7 +438,7 @@ def test_quantization_draws_the_numbers_of_jax(impl, partitionable):
             np.testing.assert_array_equal(rest, expected[2:])
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [C.random_block, C.random_k, C.top_k, C.top_one])
 def test_any_ratio_keeps_an_entry(codec):
     x = jnp.array([3.0, 1.0, 2.0, 4.0])
@@ -463,6 +477,7 @@ def test_cast_and_identity():
     np.testing.assert_array_equal(same, x)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "dtype", "size"),
     [
@@ -489,6 +504,7 @@ def test_what_exceeds_the_range_is_sent_later(codec, dtype, size):
     np.testing.assert_allclose(total, 2 * x.astype(jnp.float32), rtol=0.002)
 
 
+@pytest.mark.slow
 def test_a_sum_of_float16_gradients_that_exceeds_the_range():
     """An entry may have to wait for its turn while large gradients arrive."""
     tx = dj.error_feedback(C.random_block(4))
@@ -524,6 +540,8 @@ def test_what_is_not_sent_remains(codec, dtype, layout):
     np.testing.assert_allclose(found, np.asarray(x, np.float32).mean(0), atol=3e-6)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("shape", [(3, 5), (), (0,), (0, 4), (4, 0)])
 @pytest.mark.parametrize("codec", CODECS, ids=str)
@@ -544,7 +562,7 @@ def test_codecs_restore_shape_and_dtype(codec, shape, dtype):
         assert codec.replace(KEY, x, payload).shape == shape
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [*CODECS, C.random_block(1.5)], ids=str)
 def test_positions_need_not_be_sorted_to_write_entries(codec):
     """XLA on TPU would sort them, and take five times as long to compile."""
@@ -570,7 +588,7 @@ def test_a_ratio_meant_to_be_whole_keeps_a_whole_share(sparsity):
     assert values.size == round(1000 * (1 - sparsity))
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [*PAYLOADS, C.random_block(1.5)], ids=str)
 def test_numpy_arrays_work_with_a_traced_key(compressor):
     """NumPy cannot index its arrays by traced positions."""
@@ -591,3 +609,14 @@ def test_numpy_arrays_work_with_a_traced_key(compressor):
 
     x = normal((12, 9))
     assert types(x) == types(jnp.asarray(x))
+
+
+def test_quantize_rounds_each_entry_independently():
+    """The first entry sets the scale, and all others lie between two levels."""
+    codec, x = C.quantize(2), np.eye(1, 32, dtype="float32")[0]
+
+    def rounded(key):
+        return codec.decompress(key, codec.compress(key, x), x)[1:]
+
+    draws = jax.jit(jax.vmap(rounded))(jax.random.split(KEY, 1000))
+    np.testing.assert_allclose(np.corrcoef(draws.T), np.eye(31), atol=0.2)

@@ -36,6 +36,7 @@ def cost(tx, count: Any = None):
     return dj.communication_cost(tx.update, PARAMS, state, PARAMS, axis_sizes=sizes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [c for c in PAYLOADS if c != HALF], ids=str)
 def test_error_feedback_sends_the_payloads_and_nothing_else(compressor):
     reduced, gathered = PAYLOADS[compressor]
@@ -47,6 +48,7 @@ def test_error_feedback_sends_the_payloads_and_nothing_else(compressor):
         assert sent == {kind: size for kind, size in expected.items() if size}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [C.sign(), C.bidirectional(C.sign())], ids=str)
 def test_more_leaves_take_no_more_messages(compressor):
     """Their signs are small, and between distant workers each message takes long."""
@@ -74,6 +76,7 @@ def test_large_payloads_are_gathered_alone_on_tpu(monkeypatch):
     assert result.count == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [C.top_one(4), C.top_k(4), C.quantize(4)], ids=str)
 def test_averages_on_tpu(codec, monkeypatch):
     """Sums there have other shapes, with the same result."""
@@ -99,6 +102,8 @@ def test_half_precision_takes_the_bytes_of_an_all_reduce():
     assert sent == {"all-to-all": 7 / 8 * 2 * 176, "all-gather": 7 / 8 * 2 * 176}
 
 
+@pytest.mark.slow
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_2"])
 @pytest.mark.parametrize(
     ("codec", "dtype"),
@@ -154,6 +159,7 @@ def test_bidirectional(layout):
     assert [len(set(abs(whole[i : i + 22]))) for i in range(0, 175, 22)] == [1] * N
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("back", [C.random_block(2), C.random_k(2)], ids=str)
 def test_random_positions_on_the_way_back(back):
     """All workers have the same values, so every entry is right or not sent."""
@@ -169,6 +175,7 @@ def test_random_positions_on_the_way_back(back):
     assert (mean[0] != 0).sum() == 32
 
 
+@pytest.mark.slow
 def test_codecs_know_only_keys_of_their_own():
     """A receiver lacks the sender's key, so `decompress` gets none unless linear."""
 
@@ -183,6 +190,8 @@ def test_codecs_know_only_keys_of_their_own():
         )(jnp.ones((N, 8)))
 
 
+@pytest.mark.slow
+@pytest.mark.sample(11)
 @pytest.mark.parametrize("compressor", PAYLOADS, ids=str)
 def test_a_step_without_gradients_changes_nothing_later(compressor):
     """The first rows are always 0, as those of dark pixels are."""
@@ -200,6 +209,7 @@ def test_a_step_without_gradients_changes_nothing_later(compressor):
     assert max(after) <= before + 1e-6
 
 
+@pytest.mark.slow
 def test_bidirectional_sends_as_many_bytes_with_more_workers():
     tx = dj.error_feedback(C.bidirectional(C.sign()))
     x = jax.ShapeDtypeStruct((1000, 1000), jnp.float32)
@@ -216,6 +226,7 @@ COLLECTIVE = re.compile(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("compressor", "elements"),
     [
@@ -248,6 +259,7 @@ def test_compressed_gossip_sends_a_payload_to_each_neighbor(compressor):
     assert result.bytes_sent == 2 * sum(PAYLOADS[compressor])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [C.random_block(64), C.sign()], ids=str)
 def test_sends_once_per_period(compressor):
     for detach in (0.0, 0.3):
@@ -260,6 +272,8 @@ def test_sends_once_per_period(compressor):
         assert not cost(tx).is_exact  # the step count is unknown
 
 
+@pytest.mark.slow
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("layout", ["vmap", "shard_map"])
 @pytest.mark.parametrize("compressor", PAYLOADS, ids=str)
 def test_averages_are_equal_on_all_workers(compressor, layout):
@@ -278,6 +292,8 @@ def test_averages_are_equal_on_all_workers(compressor, layout):
         np.testing.assert_allclose(one.mean(0), replicated[0], rtol=1e-5, atol=atol)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(17)
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("compressor", PAYLOADS, ids=str)
 def test_averages_keep_shapes_and_dtypes(compressor, dtype):
@@ -291,6 +307,7 @@ def test_averages_keep_shapes_and_dtypes(compressor, dtype):
     assert [(x.shape, x.dtype) for x in means] == [(x.shape, x.dtype) for x in leaves]
 
 
+@pytest.mark.slow
 def test_rounding_errors_of_workers_cancel():
     """Each worker rounds at random with a key of its own."""
     x = np.linspace(0.1, 1, 64, dtype=np.float32)

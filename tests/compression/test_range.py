@@ -24,6 +24,7 @@ def test_every_compressor_is_listed():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=str)
 def test_a_power_of_two_scales_the_result(compressor):
     """The squares of the scaled entries are outside the range of float32."""
@@ -43,6 +44,7 @@ def test_a_power_of_two_scales_the_result(compressor):
             np.testing.assert_allclose(np.asarray(x) / scale, y, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("entries", "rows"),
     [
@@ -60,6 +62,7 @@ def test_arc_top_k_compares_rows_of_any_size(entries, rows):
     assert C.arc_top_k(2).largest(sketch).tolist() == rows
 
 
+@pytest.mark.slow
 def test_block_quantize_treats_blocks_of_any_size_alike():
     codec = C.block_quantize(2, block=4)
     scales = np.float32([[1e-37], [1e-25], [1], [1e20], [2e37]])

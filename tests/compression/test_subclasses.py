@@ -106,6 +106,8 @@ def test_unmodified_classes_keep_their_shortcuts():
 ELSEWHERE = {"random_block": {"mask", "replace"}, "random_k": {"mask"}}
 
 
+@pytest.mark.slow
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("name", COMPRESSORS)
 def test_each_overridden_method_is_called_leaf_by_leaf(name, many):
     for method in set(public_methods(COMPRESSORS[name])) - ELSEWHERE.get(name, set()):
@@ -119,6 +121,7 @@ def test_each_overridden_method_is_called_leaf_by_leaf(name, many):
         assert all(x.shape != (len(many), *SHAPE) for x in arrays), method
 
 
+@pytest.mark.sample(14)
 @pytest.mark.parametrize("layout", ["vmap", "shard_map"])
 @pytest.mark.parametrize("name", CODECS)
 def test_an_own_decompress_changes_both_results(name, layout):
@@ -135,6 +138,7 @@ def test_an_own_decompress_changes_both_results(name, layout):
     assert_close(found, jax.tree.map(lambda x: x / 2, whole))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CODECS)
 def test_an_own_compress_changes_both_results(name):
     codec = COMPRESSORS[name]
@@ -159,6 +163,7 @@ def test_the_shortcuts_compute_what_the_methods_do(name, many):
     assert_close(*LAYOUTS["vmap"](both, N)(many))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [SHAPE, (47,)])
 def test_a_block_may_be_masked_and_replaced_by_means_of_decompress(shape):
     def mask(self, key, x):
@@ -219,6 +224,7 @@ def test_an_own_codec_may_call_the_host_with_many_small_leaves(algorithm, many):
     assert_close(found, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["ef_sgd", "def_sgd"])
 def test_an_own_selection_may_call_the_host_with_many_small_leaves(algorithm, many):
     step = stepping(ALGORITHMS[algorithm](HostSelection()))
@@ -226,6 +232,8 @@ def test_an_own_selection_may_call_the_host_with_many_small_leaves(algorithm, ma
         np.testing.assert_allclose(found[0, 0], -0.1 * x[:, 0].mean(0), atol=1e-6)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(9)
 @pytest.mark.parametrize("name", ["random_block", "top_k"])
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_algorithms_call_each_overridden_method(algorithm, name, many):

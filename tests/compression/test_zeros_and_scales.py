@@ -38,7 +38,7 @@ def test_only_blocks_with_a_zero_get_a_level_for_it():
     np.testing.assert_array_equal(found[others], rounded(PLAIN, x)[others])
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("power", [1, 2])
 def test_a_block_with_zeros_loses_as_little_as_three_levels_can(power):
     """Also with heavy tails, as if its rows had different scales."""
@@ -50,6 +50,7 @@ def test_a_block_with_zeros_loses_as_little_as_three_levels_can(power):
     assert error == pytest.approx(least_error, abs=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bad", [np.nan, np.inf])
 def test_what_is_not_finite_is_not_rounded_to_zero(bad):
     assert not np.isfinite(rounded(KEEPING, np.float32([0, 1, bad]))).all()

@@ -333,6 +333,8 @@ def test_every_factory_is_classified():
     assert not set(classified) - found - {"MultiSteps"} - NO_OPTIMIZERS
 
 
+@pytest.mark.slow
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("name", AS_IS)
 def test_mean_model_follows_all_reduce(name):
     result = run(d_psgd(AS_IS[name].base()), AS_IS[name])
@@ -340,6 +342,8 @@ def test_mean_model_follows_all_reduce(name):
     assert result.spread.max() < 0.6
 
 
+@pytest.mark.slow
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("name", RESCALES)
 def test_rescaled_on_each_worker(name):
     case = RESCALES[name]
@@ -350,6 +354,7 @@ def test_rescaled_on_each_worker(name):
     assert run(dj.dsgt(case.base(), RING), case).bias.max() < 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", READS_VALUE)
 def test_reads_value(name):
     """Converges with the mean loss; all-reduce refuses a loss that is not the mean."""
@@ -410,6 +415,8 @@ def test_every_algorithm_with_an_optimizer_is_covered():
     assert taking == SETTINGS.keys()
 
 
+@pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", MOVES_ALONE)
 def test_moves_alone(name):
     """Converges with averaged gradients, but not when composed by hand with gossip."""
@@ -484,7 +491,7 @@ def test_a_gradient_function_gives_the_mean_gradient():
     np.testing.assert_allclose(found, [*expected] * 2, rtol=1e-6)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LINE_SEARCHES)
 @pytest.mark.parametrize("algorithm", ALONE | TOGETHER)
 def test_line_searches_are_refused(name, algorithm):
@@ -504,7 +511,7 @@ def test_wrappers_belong_to_the_class_of_their_content(name):
     assert result.spread.max() < 1
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PARTS)
 def test_parts_have_the_state_of_their_optimizer(name):
     whole = (AS_IS | RESCALES | READS_VALUE | MOVES_ALONE)[PARTS[name]].base()

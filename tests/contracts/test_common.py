@@ -52,6 +52,8 @@ def stacked(params):
     return np.concatenate([x.reshape(-1, x.shape[-1]) for x in leaves], 1)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(11)
 @pytest.mark.parametrize("name", [n for n, a in COMMON.items() if a.finds_optimum])
 def test_converges_on_a_quadratic(name):
     """The workers' mean reaches the optimum of the mean loss, and workers stay close.
@@ -79,6 +81,8 @@ def test_converges_on_a_quadratic(name):
     assert spread < np.abs(TARGETS - optimum).max() / 3
 
 
+@pytest.mark.slow
+@pytest.mark.sample(25)
 @pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16])
 def test_dtypes_shapes_and_weak_types_are_kept(algorithm, dtype):
     """A step preserves the types of state and parameters, so it compiles once."""
@@ -107,6 +111,8 @@ def test_dtypes_shapes_and_weak_types_are_kept(algorithm, dtype):
         assert is_optax(node) or node.dtype in (jnp.int32, jnp.float32)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(11)
 def test_one_compilation_and_donation(algorithm):
     workers = dj.Workers(algorithm.shape)
     tx = algorithm.make(0.1)
@@ -129,7 +135,7 @@ ORDERINGS = {
 }
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*COMMON, *ORDERINGS])
 def test_the_first_state_can_be_donated(name):
     """XLA refuses to donate one buffer twice."""
@@ -170,6 +176,8 @@ def injected(algorithm, rate):
     return inject(algorithm.build, optimizer, **algorithm.arguments)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("name", COMMON)
 def test_inject_hyperparams(name):
     """Injected hyperparameters give the same path as constants."""
@@ -182,6 +190,8 @@ def falling(count):
     return 0.1 / (1 + 0.3 * jnp.asarray(count, jnp.float32))
 
 
+@pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("name", COMMON)
 def test_injected_schedule_equals_direct_schedule(name):
     """Both count calls of `update`, even where the optimizer runs less often."""
@@ -192,6 +202,7 @@ def test_injected_schedule_equals_direct_schedule(name):
     np.testing.assert_allclose(found, expected, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inside", [True, False])
 def test_injected_outer_schedule_equals_direct_schedule(inside):
     """SlowMo's schedule counts iterations; an outer optimizer's counts exchanges."""
@@ -210,6 +221,8 @@ def test_injected_outer_schedule_equals_direct_schedule(inside):
     np.testing.assert_allclose(found, expected, atol=1e-6)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("name", COMMON)
 def test_multi_steps(name, standard_promotion):
     """Two micro-steps of MultiSteps equal one step, also across devices."""
@@ -219,7 +232,7 @@ def test_multi_steps(name, standard_promotion):
     np.testing.assert_allclose(found[1::2], plain(name), atol=1e-5)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 def test_extra_arguments_are_accepted_and_passed_on(algorithm):
     """Algorithms accept extra arguments of other transformations in a chain."""
     passed_on = []
@@ -257,6 +270,8 @@ def test_worker_axes_may_have_other_names(algorithm):
     assert jax.eval_shape(nested_vmap(step, shape), x) == x
 
 
+@pytest.mark.slow
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("name", [n for n, a in COMMON.items() if not a.joins_leaves])
 def test_masked_leaves_do_not_affect_the_others(name):
     algorithm = COMMON[name]
@@ -279,6 +294,7 @@ def test_a_group_of_parameters_may_be_empty(name):
     np.testing.assert_allclose(stacked(params), TARGETS / 2, rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMMON)
 def test_around_an_exchange_apply_if_finite_is_refused(name):
     """A worker with a non-finite gradient would skip the exchange."""
@@ -290,6 +306,8 @@ def test_around_an_exchange_apply_if_finite_is_refused(name):
         step.lower(start(tx, workers), targets_of(algorithm))
 
 
+@pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("name", COMMON)
 def test_counters_wrap_around(name, monkeypatch):
     """Periodic actions keep their rhythm after the counter wraps around."""
@@ -335,6 +353,8 @@ def test_advance_preserves_the_remainder(period):
         assert (following - count - 1) % period == 0
 
 
+@pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("num_devices", [8, 2, 1])
 def test_float32_is_kept_under_x64(algorithm, num_devices, x64):
     """Under `jax_enable_x64` index arithmetic must not mix int32 with int64."""
@@ -355,6 +375,7 @@ def test_float32_is_kept_under_x64(algorithm, num_devices, x64):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("name", COMMON)
 def test_leaves_without_entries_change_nothing(name):
     """As in plain optax, both between devices, where leaves are packed, and on one."""
@@ -381,7 +402,7 @@ def test_leaves_without_entries_change_nothing(name):
         assert model[key].shape[-leaf.ndim :] == leaf.shape
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMMON)
 def test_optax_finds_states_like_the_parameters(name):
     """`optax.tree_map_params` gives them partition specs, or another dtype."""
@@ -402,6 +423,8 @@ def test_optax_finds_states_like_the_parameters(name):
     assert jax.tree.structure(kept) == jax.tree.structure(state)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(
     "name",
     [
@@ -419,6 +442,8 @@ def test_equal_models_raise_no_alarm(name):
         nested_vmap(functools.partial(train_step, tx), algorithm.shape)(carry, targets)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(34)
 def test_checkpoint_round_trip(algorithm, tmp_path):
     """A run that Orbax saves and restores half-way ends in the same state."""
     workers = on_one_device(algorithm)

@@ -13,6 +13,8 @@ import decentral_jax as dj
 from tests.support.layouts import LAYOUTS
 from tests.support.registry import ALGORITHMS
 
+pytestmark = pytest.mark.slow
+
 N, AXES = 8, {"workers": 8}
 COMMON = {n: a for n, a in ALGORITHMS.items() if not a.variant and a.shape == N}
 TRAINED = {"a": jnp.zeros((2, 3)), "b": jnp.zeros(4)}
@@ -51,7 +53,7 @@ def train(tx, params, target, part):
     return params, dj.eval_params(state, params)
 
 
-@pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("layout", ["vmap", "folded_2"])
 @pytest.mark.parametrize(
     "name", ["d_psgd", "def_sgd_block", "detag", "diloco", "choco_sgd_top_k"]

@@ -11,6 +11,8 @@ import decentral_jax as dj
 from tests.support.compressors import PAYLOADS, normal
 from tests.support.layouts import LAYOUTS
 
+pytestmark = pytest.mark.slow
+
 C = dj.compression
 CODECS = [C.sign(), C.quantize(4), C.top_one(4), C.chunked_top_k(2, chunk=32, bits=2)]
 CODECS += [C.block_quantize(2)]
@@ -38,6 +40,7 @@ def trained(compressor, leaves, layout="vmap", only_first=False):
     return jax.device_get(LAYOUTS[layout](worker)(grads))
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=str)
 def test_with_every_compressor(compressor):
     moved, frozen = trained(compressor, [(6, 10), (5, 8)])
@@ -45,7 +48,6 @@ def test_with_every_compressor(compressor):
     assert (moved != 1).any() or compressor == C.nothing()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["vmap", "folded_2"])
 def test_among_many_leaves_of_which_one_moves_on_one_worker(layout):
     shapes = [(7,), (), *[(3, 2)] * 20, (200, 200), (200, 200)]

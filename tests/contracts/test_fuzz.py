@@ -284,6 +284,7 @@ def each(count, run, **options):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_equals_reference(name):
     # Run at least two: the first case that Hypothesis draws is the simplest one.

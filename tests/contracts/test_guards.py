@@ -39,6 +39,8 @@ def trained(algorithm, optimizer):
     return train(workers.replicate((params, tx.init(params))), noise)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("name", COMMON)
 def test_the_state_stays_finite_and_the_guard_counts(name):
     params, state = trained(COMMON[name], optax.apply_if_finite(optax.sgd(0.05), STEPS))
@@ -76,6 +78,7 @@ PARTLY_GUARDED = {
 }
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     "algorithm",
     [

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import importlib, pkgutil
 import decentral_jax
@@ -36,7 +38,6 @@ print(dj.planning.plan(np.zeros(8, "f"), network, compute=1.0, num_steps=7))
 """
 
 
-@pytest.mark.slow
 def test_only_sites_and_peers_need_their_extras():
     words = [sys.executable, "-c", WITHOUT_EXTRAS]
     done = subprocess.run(words, cwd=Path(__file__).parents[2], capture_output=True)

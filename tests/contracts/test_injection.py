@@ -202,13 +202,14 @@ def value_index(t):
     return 0 if t % 3 == 0 else 1
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FACTORIES)
 def test_every_number_has_a_value_here(name):
     assert set(numbers(name)) <= FLOATS.keys() | SHAPING.keys()
 
 
 @pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.usefixtures("promotion")
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "mixed"])
 @pytest.mark.parametrize("name", FLOATING)
@@ -219,6 +220,7 @@ def test_injected_arrays_act_like_numbers(name, dtype):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(9)
 @pytest.mark.parametrize("edge", [0.0, 1.0])
 @pytest.mark.parametrize(("name", "argument"), INJECTED)
 def test_an_array_of_0_or_1_acts_like_the_number(name, argument, edge):
@@ -233,7 +235,7 @@ def test_an_array_of_0_or_1_acts_like_the_number(name, argument, edge):
     assert_close(found, scanned(name, with_number))
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "argument"), [(n, a) for n in FLOATING for a in numbers(n) if a in FLOATS]
 )
@@ -253,6 +255,7 @@ def test_one_array_among_defaults(name, argument):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(5)
 @pytest.mark.usefixtures("promotion")
 @pytest.mark.parametrize("name", FLOATING)
 def test_a_sweep_of_numbers(name):
@@ -273,6 +276,7 @@ def test_a_sweep_of_numbers(name):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(5)
 @pytest.mark.usefixtures("promotion")
 @pytest.mark.parametrize("name", FLOATING)
 def test_numbers_that_change_from_step_to_step(name):
@@ -296,7 +300,7 @@ def test_numbers_that_change_from_step_to_step(name):
     assert_close(one_by_one(name, [injected(name)] * STEPS, change), expected)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "argument"), SHAPED)
 def test_numbers_that_shape_the_program_are_refused(name, argument):
     given = arguments(name)
@@ -328,6 +332,7 @@ def test_a_number_out_of_range_is_refused_where_it_is_known():
         dj.iterate_averaging(0.5, detach=jnp.zeros(3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["bfloat16", "mixed"])
 @pytest.mark.parametrize("name", ["detag", "defacto"])
 def test_a_wider_number_in_the_optimizer(name, dtype, standard_promotion):
@@ -346,6 +351,7 @@ def test_a_wider_number_in_the_optimizer(name, dtype, standard_promotion):
     assert jax.tree.map(lambda x: x.dtype, after) == before
 
 
+@pytest.mark.slow
 def test_numbers_in_half_precision_are_computed_with_in_float32():
     """Values derived from them, here 1 / 3, are not rounded to half precision."""
     tx = dj.sgd_ia(1.0, ratio=jnp.bfloat16(3.0), detach=0.0)

@@ -54,6 +54,7 @@ def assert_returns_without_harm(run, dtype, steps, tolerance=1e-6):
     assert np.abs(found.last - WEIGHTS).max() < tolerance
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", SPIKES)
 @pytest.mark.parametrize("name", [n for n, a in ALGORITHMS.items() if a.forgets])
 def test_it_returns_without_harm_after_one_period(name, dtype):
@@ -61,6 +62,7 @@ def test_it_returns_without_harm_after_one_period(name, dtype):
     assert_returns_without_harm(registered(name, dtype), dtype, period)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", SPIKES)
 @pytest.mark.parametrize(
     "options",
@@ -77,6 +79,7 @@ def test_so_it_does_with_any_common_model(options, dtype):
     assert_returns_without_harm(runner(tx, dtype=dtype), dtype, 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", SPIKES)
 def test_plain_averaging_needs_one_more_exchange(dtype):
     """It has no common model, from which a worker could learn its rounding error."""
@@ -93,6 +96,7 @@ def test_a_blend_of_0_may_be_an_array(dtype):
     assert_returns_without_harm(runner(tx, dtype=dtype), dtype, 4)
 
 
+@pytest.mark.slow
 def test_any_other_blend_is_the_same_as_an_array_and_as_a_number():
     def path(blend):
         tx = optax.chain(optax.sgd(0.1), dj.average_parameters(period=4, blend=blend))

@@ -20,10 +20,6 @@ MOST = {"arc_top_k": 70, "apam_delayed": 90}
 MOST |= dict.fromkeys(["diloco", "noloco", "diloco_fragments"], 25)
 MOST |= dict.fromkeys(["diloco_streaming", "noloco_streaming"], 25)
 MOST["send_less_flat"] = 35  # It cuts each leaf into tiles.
-# One algorithm per family, for the default run.
-FAMILIES = {"all_reduce_sgd", "d_psgd", "d2", "dsgt", "detag", "defacto", "sgp"}
-FAMILIES |= {"ef_sgd_sign", "def_sgd_block", "cser", "ef21", "powersgd", "beer"}
-FAMILIES |= {"scaffold", "slowmo", "diloco", "diloco_streaming", "mll_sgd", "apam"}
 
 
 def model(leaves):
@@ -90,13 +86,8 @@ def equations_per_leaf(tx, shape):
     return (count(48) - count(32)) / 16
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=() if name in FAMILIES else pytest.mark.slow)
-        for name in ALGORITHMS
-    ],
-)
+@pytest.mark.sample(10)
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_a_leaf_adds_few_equations(name):
     """Each equation takes a millisecond to trace and compile."""
     algorithm = ALGORITHMS[name]
@@ -104,12 +95,14 @@ def test_a_leaf_adds_few_equations(name):
     assert equations_per_leaf(for_many_leaves(algorithm), algorithm.shape) < most
 
 
+@pytest.mark.slow
 def test_a_leaf_adds_few_equations_to_a_compressed_exchange():
     signs = dj.error_feedback(C.bidirectional(C.sign()))
     tx = dj.diloco(0.1, period=4, exchange=signs)
     assert equations_per_leaf(tx, {"workers": 8}) < 4
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("devices", [1, 8])
 @pytest.mark.parametrize("name", ALGORITHMS)
 @pytest.mark.slow
@@ -157,7 +150,7 @@ def test_messages_of_one_dtype_travel_together(compressor, bidirectional):
     assert costs[0].count <= 3 * exchanges
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("leaves", [4, 40])
 def test_joined_leaves_come_back_in_order(leaves):
     arrays, split = packing.joined(model(leaves), 1 << 20)

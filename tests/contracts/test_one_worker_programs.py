@@ -70,6 +70,7 @@ def faults(run, data, expected):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("group", range(len(GROUPS)))
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_equals_vmap(layout, group):
@@ -81,6 +82,7 @@ def test_equals_vmap(layout, group):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("group", range(len(GROUPS)))
 def test_specialized_programs_equal_vmap(group):
     workers = dj.Workers(N)
@@ -104,6 +106,7 @@ def test_specialized_programs_equal_vmap(group):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("group", range(len(GROUPS)))
 def test_equals_vmap_on_two_processes(group, capfd, monkeypatch):
     support = Path(__file__).parent.parent / "support"

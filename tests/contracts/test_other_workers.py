@@ -173,6 +173,8 @@ def assert_whole_states(before, saved, after, restored, fresh):
                 np.testing.assert_array_equal(y, [x.mean(0).round()] * len(y), name)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_every_algorithm_resumes(tmp_path, name):
     """What the workers have summed or tracked does not mislead the new ones."""
@@ -226,6 +228,7 @@ WITH_OPTIMIZER = [
 
 
 @pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(
     ("name", "optimizer"), [*zip(WITH_OPTIMIZER, itertools.cycle(ALIASES))]
 )
@@ -239,6 +242,8 @@ PLAIN = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sample(8)
 @pytest.mark.parametrize(
     "name",
     [
@@ -298,6 +303,7 @@ def test_a_count_starts_anew_with_its_moments(tmp_path, kind, caplog):
     assert "start anew: ScaleByAdamState" in caplog.text
 
 
+@pytest.mark.slow
 def test_rounds_start_anew_together(tmp_path):
     """Equal counters of this library would otherwise get out of step with the rest."""
     tx = optax.chain(dj.proximal_term(0.1, period=4), dj.scaffold(0.1, period=4))
@@ -308,6 +314,7 @@ def test_rounds_start_anew_together(tmp_path):
     jax.tree.map(np.testing.assert_array_equal, opt_state, after.spmd(tx.init)(params))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("numbers", [(4, 16), (16, 4)])
 def test_a_master_keeps_old_iterates_only_for_few_workers(tmp_path, numbers):
     runs = []

@@ -76,7 +76,7 @@ def documented():
     return set(re.findall(r"^\| `dj\.(.*?)` \|", table, re.MULTILINE))
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_exchanges_that_do_not_depend_on_the_gradient_are_documented(name):
     algorithm = ALGORITHMS[name]

@@ -16,6 +16,8 @@ import decentral_jax as dj
 from experiments.quality import precision
 from experiments.quality.precision import BLOCK, RING, TOP, TRACE
 
+pytestmark = pytest.mark.slow
+
 STEPS, SEEDS = 4000, 2
 distance = functools.partial(precision.distances, steps=STEPS, seeds=SEEDS)
 BASELINE = "all_reduce_sgd"
@@ -27,6 +29,7 @@ def measured(name, dtype):
         return distance(name, jnp.dtype(dtype)).mean()
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("name", precision.ALGORITHMS)
 def test_half_precision_costs_no_more_than_rounding_the_parameters(name):
     """Bound: twice the distance in float32, plus that of all-reduce in bfloat16."""
@@ -35,7 +38,6 @@ def test_half_precision_costs_no_more_than_rounding_the_parameters(name):
     assert measured(name, "bfloat16") <= allowed
 
 
-@pytest.mark.slow
 def test_d2_in_float32_follows_float64(x64):
     """D2 integrates its correction over all steps; its sum over workers stays 0."""
     with jax.numpy_dtype_promotion("standard"):
@@ -44,6 +46,7 @@ def test_d2_in_float32_follows_float64(x64):
     assert narrow <= 10 * wide
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("name", precision.INVARIANTS)
 def test_invariants_hold_to_rounding_after_many_steps(name, dtype):

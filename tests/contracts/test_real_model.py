@@ -19,6 +19,8 @@ import decentral_jax as dj
 from tests.support import real_model
 from tests.support.real_model import BATCHES, START, STEPS, WORKERS
 
+pytestmark = pytest.mark.slow
+
 # Of the all-reduce's movement.
 TOLERANCE = 0.25
 RECIPES = "adamw", "adamw without decay of tables", "sgd"

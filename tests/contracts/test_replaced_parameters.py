@@ -41,7 +41,7 @@ MIDDLE = 16
 
 
 def cases(*quick):
-    """All algorithms in both dtypes. The default run has some in float32."""
+    """All algorithms in both dtypes. A sample has the named ones in float32."""
     return [
         pytest.param(
             name, dtype, marks=[pytest.mark.quick] * (name in quick and not narrow)
@@ -57,11 +57,15 @@ def assert_init_takes_only_shapes(run):
     np.testing.assert_array_equal(loaded_after.first[0], WEIGHTS)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(("name", "dtype"), cases("diloco", "def_sgd_block", "sgd_ia"))
 def test_weights_loaded_after_init(name, dtype):
     assert_init_takes_only_shapes(registered(name, dtype))
 
 
+@pytest.mark.slow
+@pytest.mark.sample(13)
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("name", OTHERS)
 def test_weights_loaded_after_init_with_other_options(name, dtype):
@@ -122,6 +126,7 @@ def test_a_new_state_keeps_replaced_parameters(name, dtype):
     assert np.abs(run.last - WEIGHTS - 1).max() < (1e-5 if dtype == "float32" else 5e-2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["period 1", "small detach", "no average"])
 def test_a_state_keeps_digits_that_the_parameters_lack(name):
     """A program may call `init` in float32, and train a rounded copy."""
@@ -179,6 +184,7 @@ def test_specialized_loops_take_the_copy_in_a_branch(name):
     assert compares == [True, False, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("build", [dj.ef_sgd, dj.def_sgd])
 def test_the_averaged_model_includes_a_partial_period(build):
     def run(**options):
@@ -191,6 +197,7 @@ def test_the_averaged_model_includes_a_partial_period(build):
     np.testing.assert_allclose(averaged.last[0], WEIGHTS - 12, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_diloco_undoes_a_change_around_an_exchange():
     assert outcome(runner(dj.diloco(0.1, period=MIDDLE + 1, delay=2))) == "undone"
     run, everyone = runner(dj.diloco(0.1, period=MIDDLE)), np.ones((8, STEPS), bool)

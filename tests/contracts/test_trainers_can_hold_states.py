@@ -9,7 +9,7 @@ import decentral_jax as dj
 from tests.support.registry import ALGORITHMS
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_every_leaf_and_every_variable_of_a_state_is_an_array(name):
     tx = ALGORITHMS[name].make(0.1)

@@ -34,6 +34,7 @@ def test_equals_reference_in_float64(name, layout, x64):
     np.testing.assert_allclose(path, expected(name), rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_equals_reference_in_float32(name):
     algorithm = ALGORITHMS[name]

@@ -63,6 +63,7 @@ def test_all_such_arguments_are_tested():
     assert functions == {name.split()[0] for name in RUNS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_another_number_is_refused(name):
     for n in (2, 6):

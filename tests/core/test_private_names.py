@@ -12,6 +12,7 @@ import decentral_jax
 from decentral_jax._core import jax_private
 
 
+@pytest.mark.slow
 def test_only_one_file_has_private_names():
     files = Path(decentral_jax.__file__).parent.rglob("*.py")
     private = re.compile(r"jax\._src|jaxlib\.|\b_src\.|DO_NOT_USE")

@@ -401,6 +401,7 @@ def test_two_processes(capfd, tmp_path, monkeypatch):
 # Grain
 
 
+@pytest.mark.slow
 def test_grain(workers):
     pytest.importorskip("grain", reason="needs Grain: pip install grain")
     path = ROOT / "docs" / "examples" / "grain_batches.py"

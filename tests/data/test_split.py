@@ -9,7 +9,7 @@ import decentral_jax as dj
 RNG = np.random.default_rng(0)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [1, 4, {"hub": 2, "worker": 4}])
 @pytest.mark.parametrize("num_examples", [1, 3, 8, 21])
 def test_the_mean_over_parts_is_the_mean_over_all(shape, num_examples):

@@ -64,7 +64,7 @@ def measured():
     }
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ADVICE)
 def test_pages_recommend_measured_calls(name, measured):
     algorithms = "|".join(dj.algorithms.__all__)
@@ -74,7 +74,7 @@ def test_pages_recommend_measured_calls(name, measured):
     assert {of_text(call) for call in calls} <= measured
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("different_data", [False, True])
 def test_plans_recommend_measured_calls(different_data, measured):
     params = jax.ShapeDtypeStruct((100_000,), "float32")

@@ -67,6 +67,7 @@ def check(found, expected):
         np.testing.assert_allclose(x, y, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_pmap_and_pmean():
     tx = dj.all_reduce_sgd(SGD, axis_name="batch")
     step = jax.pmap(step_of(tx), axis_name="batch", devices=jax.devices()[:N])
@@ -97,6 +98,7 @@ def test_jit_and_named_sharding():
     check(workers.model(state).params, expected.params)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_on_old_mesh", [False, True])
 def test_fsdp(is_on_old_mesh, caplog):
     """The parameters and the momentum stay split through training."""
@@ -175,6 +177,7 @@ def test_equinox(caplog):
     check(jax.vmap(one)(X), jax.vmap(expected)(X))
 
 
+@pytest.mark.slow
 def test_model_and_optimizer():
     def step(state, x, y, updated=True):
         model, optimizer = state
@@ -252,6 +255,7 @@ COMPRESSIONS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [8, 64])
 @pytest.mark.parametrize("row", COMPRESSIONS)
 def test_compression_saves_what_it_does_there(row, num_workers, standard_promotion):

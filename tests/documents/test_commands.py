@@ -258,7 +258,7 @@ def check(page, command):
             assert f"def {name}(" in (ROOT / file).read_text("utf-8"), cover
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
 def test_every_command_is_covered(command):
     check(COMMANDS[command], command)

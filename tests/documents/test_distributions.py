@@ -78,6 +78,7 @@ def test_source_archive(files, built):
         assert name in names
 
 
+@pytest.mark.slow
 def test_wheel(files, built):
     (path,) = built[0].glob("*.whl")
     with zipfile.ZipFile(path) as wheel:
@@ -92,6 +93,7 @@ def test_wheel(files, built):
     assert "\nRequires-Python: >=3.11\n" in text
 
 
+@pytest.mark.slow
 def test_editable_install_beside_the_checkout(built, tmp_path):
     """A script next to a checkout imports the library, and not the checkout's folder.
 

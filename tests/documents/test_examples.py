@@ -44,6 +44,7 @@ def test_flax_example_learns(name, standard_promotion):
     assert low < load(name).main() <= high
 
 
+@pytest.mark.slow
 def test_a_method_of_your_own_follows_its_rule():
     load("own_method").main()
 

@@ -11,6 +11,8 @@ from decentral_jax.sites import __main__ as sites_command
 from experiments.quality import fine_tuning as benchmark
 from experiments.support.examples import load
 
+pytestmark = pytest.mark.slow
+
 
 def write_gpt2(folder, positions=32):
     """Writes a tiny GPT-2 in the format of Transformers, whose tokens are bytes."""
@@ -67,7 +69,6 @@ def test_fine_tuning_loads_published_models(tmp_path):
     np.testing.assert_allclose(loss, 6.5876412, rtol=2e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--lora"]], ids=["all", "lora"])
 @pytest.mark.usefixtures("no_warnings")
 def test_fine_tuning_saves_what_it_has_learned(options, tmp_path, standard_promotion):
@@ -89,7 +90,6 @@ def test_fine_tuning_saves_what_it_has_learned(options, tmp_path, standard_promo
     assert {name: x.shape for name, x in new.items()} == shapes
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--lora"]], ids=["all", "lora"])
 def test_sites_fine_tune_and_continue(
     options, tmp_path, standard_promotion, monkeypatch, capsys
@@ -126,7 +126,6 @@ def test_sites_fine_tune_and_continue(
             main([*words, f"--model={tmp_path / 'saved'}"])
 
 
-@pytest.mark.slow
 def test_the_benchmark_trains_sites_and_an_all_reduce(
     tmp_path, monkeypatch, standard_promotion
 ):

@@ -59,7 +59,7 @@ def test_links_lead_somewhere(page):
             assert anchor in anchors(target), link
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=str)
 def test_pages_show_their_programs(page, monkeypatch):
     """A code host shows only the name of a file that Sphinx includes."""
@@ -116,7 +116,7 @@ def functions():
                 yield pytest.param(getattr(module, name), id=name)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("function", list(functions()))
 def test_every_public_function_has_an_example(function):
     doc = inspect.getdoc(function)

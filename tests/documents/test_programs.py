@@ -41,6 +41,7 @@ def test_programs_on_pages_run(page, standard_promotion, capsys, warnings):
         warnings.clear()
 
 
+@pytest.mark.slow
 def test_readme_example_runs_as_printed(capsys, standard_promotion):
     """The program prints what its comment says, and sends the bytes in the text."""
     (program,) = programs("README.md")
@@ -90,7 +91,7 @@ def test_other_algorithms_learn_in_the_quickstart(capsys, standard_promotion):
         assert float(accuracy) > 0.92, line
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("gradient", [60_000.0, np.inf, np.nan])
 def test_the_example_skips_only_steps_that_are_not_finite(gradient):
     """The finite gradient fits into float16, but its sum and its norm do not."""

@@ -211,6 +211,7 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.sample(5)
 @pytest.mark.usefixtures("standard_promotion")
 @pytest.mark.parametrize("dtype", [np.float32, jnp.bfloat16])
 @pytest.mark.parametrize("name", OPTIMIZERS)

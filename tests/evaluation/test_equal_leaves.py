@@ -28,6 +28,7 @@ def copies(x, count):
     return np.stack([x] * count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("local", LOCAL)
 def test_a_layer_that_workers_train_alone_is_averaged(local, layout):
@@ -42,6 +43,7 @@ def test_a_layer_that_workers_train_alone_is_averaged(local, layout):
         np.testing.assert_allclose(found[name], expected, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32", "complex64"])
 @pytest.mark.parametrize(("count", "devices"), [(3, 3), (7, 7), (41, 1), (21, 3)])
 def test_equal_leaves_keep_their_bits(count, devices, dtype):
@@ -57,6 +59,7 @@ def test_equal_leaves_keep_their_bits(count, devices, dtype):
         np.testing.assert_allclose(mean, expected, atol=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["bfloat16", "float32", "float64", "complex64"])
 def test_similar_leaves_are_not_taken_for_equal(dtype, x64):
     """Sums and exclusive ors of the bits would miss some of these differences."""
@@ -77,6 +80,7 @@ def test_similar_leaves_are_not_taken_for_equal(dtype, x64):
     jax.tree.map(np.testing.assert_array_equal, *both(pairs))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(), (2, 5)])
 @pytest.mark.parametrize("devices", [1, 7])
 def test_many_small_leaves_are_compared_one_by_one(devices, shape):
@@ -89,6 +93,7 @@ def test_many_small_leaves_are_compared_one_by_one(devices, shape):
     np.testing.assert_allclose(found[1::2], means, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["shard_map", "pmap", "folded_2"])
 def test_a_frozen_base_is_not_sent(layout):
     """No optimizer tells which of these leaves are frozen."""
@@ -102,6 +107,7 @@ def test_a_frozen_base_is_not_sent(layout):
     assert shapes == {(2,), (2**18,)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("devices", [1, 2, 4])
 def test_each_hub_has_its_own_mean(devices):
     """The workers of one hub agree, and those of the other do not."""
@@ -111,6 +117,7 @@ def test_each_hub_has_its_own_mean(devices):
     np.testing.assert_array_equal(found, [[5, 5], [2, 2]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("specialize", [False, True])
 @pytest.mark.parametrize("devices", [1, 2, 4])
 def test_the_model_may_decide_whether_workers_communicate(devices, specialize):
@@ -131,11 +138,13 @@ def test_an_evaluation_on_some_workers_is_refused():
         dj.Workers(4).spmd(step)(jnp.arange(4.0))
 
 
+@pytest.mark.slow
 def test_vmap_may_return_one_model():
     evaluate = jax.vmap(dj.eval_params, axis_name="workers", out_axes=None)
     assert evaluate(NO_STATE, jnp.arange(3.0)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_2"])
 def test_the_derivative_is_that_of_a_mean_where_workers_agree(layout):
     evaluate = LAYOUTS[layout](lambda x: dj.eval_params(NO_STATE, x))
@@ -143,6 +152,7 @@ def test_the_derivative_is_that_of_a_mean_where_workers_agree(layout):
     np.testing.assert_array_equal(gradient(jnp.ones(8)), [1 / 8] * 8)
 
 
+@pytest.mark.slow
 def test_workers_of_several_devices_keep_frozen_leaves_and_average_the_others():
     workers = dj.Workers(3, jax.devices()[:6], inner={"fsdp": 2})
     frozen = np.random.default_rng(0).normal(size=64).astype(np.float32)

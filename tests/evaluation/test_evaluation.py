@@ -46,6 +46,7 @@ def train(tx, params, layout, shape=N, head="head"):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("wrapper", ["masked", "partition"])
 @pytest.mark.parametrize("name", COMMON)
 def test_frozen_leaves_are_kept_and_change_nothing(name, wrapper):
@@ -82,6 +83,7 @@ def test_frozen_leaves_are_kept_and_change_nothing(name, wrapper):
     assert np.abs(found["head"]).max() > 0 or np.abs(expected["head"]).max() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["vmap", "shard_map"])
 @pytest.mark.parametrize("detach", [0.0, 0.3])
 def test_models_computed_from_the_parameters(detach, layout):
@@ -114,6 +116,7 @@ GROUPS = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("layout", ["vmap", "folded_2", "shard_map"])
 @pytest.mark.parametrize("name", GROUPS)
 def test_groups_of_leaves_have_their_own_models(name, layout):
@@ -156,6 +159,7 @@ def test_frozen_integers_are_passed_on():
     np.testing.assert_allclose(found["head"], expected, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_frozen_integers_are_not_weighted():
     """SGP evaluates the models times their weights, which are not 1."""
     state = dj.push_sum(dj.topology.ring(N)).init(jnp.zeros(3))
@@ -196,6 +200,7 @@ def test_hidden_models_are_known():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("partly", [False, True])
 @pytest.mark.parametrize("name", HIDING)
 def test_nnx_optimizers_hide_the_same_model(name, partly, standard_promotion):
@@ -233,6 +238,7 @@ def test_nnx_optimizers_hide_the_same_model(name, partly, standard_promotion):
     np.testing.assert_allclose(found, expected, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_the_evaluation_point_of_schedule_free(standard_promotion):
     local = optax.contrib.schedule_free_sgd(0.1, warmup_steps=2)
 
@@ -250,6 +256,7 @@ def test_the_evaluation_point_of_schedule_free(standard_promotion):
     assert np.abs(found - other).max() > 1e-3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "build",
     [
@@ -356,6 +363,7 @@ NESTED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NESTED)
 def test_masks_are_found_at_any_depth_of_a_state(name, caplog):
     assert evaluate_own(NESTED[name]) == [2, 6]
@@ -393,6 +401,7 @@ def plain(tx, target):
     return params, dj.eval_params(state, params)
 
 
+@pytest.mark.slow
 def test_orders_are_found_in_an_nnx_optimizer():
     tx = optax.chain(dj.pair_balance(6), optax.sgd(0.1))
     optimizer = nnx.Optimizer(linear_layer(2, 3), tx, wrt=nnx.Param)
@@ -432,6 +441,7 @@ def test_other_trees_than_the_optimizers_are_refused(given):
             )
 
 
+@pytest.mark.slow
 def test_parameters_of_lookahead_are_no_state():
     tx = optax.lookahead(optax.sgd(0.1), sync_period=2, slow_step_size=0.5)
     params = optax.LookaheadParams.init_synced(jnp.arange(2.0))

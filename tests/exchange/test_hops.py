@@ -73,6 +73,7 @@ def assert_same_bits(found, expected):
         assert np.asarray(x).tobytes() == np.asarray(y).tobytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "layout",
     [
@@ -89,6 +90,7 @@ def test_all_dtypes_arrive_as_they_were_sent(layout):
     assert_same_bits(swapped, [x.swapaxes(0, 1) for x in tree])
 
 
+@pytest.mark.slow
 def test_keys_and_weak_types_are_gathered_as_they_are():
     def gathered(x):
         key, weak, _ = gather((jax.random.key(x), 2.0, x))
@@ -100,6 +102,7 @@ def test_keys_and_weak_types_are_gathered_as_they_are():
     assert product.dtype == jnp.bfloat16
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["shard_map", "folded_4"])
 @pytest.mark.parametrize("function", [gather, all_to_all])
 def test_derivatives_pass_through_a_joined_message(function, layout):
@@ -116,6 +119,7 @@ def test_derivatives_pass_through_a_joined_message(function, layout):
     jax.tree.map(np.testing.assert_array_equal, found, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [8, 4, 2])
 @pytest.mark.parametrize("function", [gather, all_to_all])
 def test_all_dtypes_share_one_hop(function, count):
@@ -166,6 +170,8 @@ def test_a_gather_in_one_hop_is_counted_as_a_gather():
     assert found == dj.Collective("all-gather", "workers", 1, 7 * (40 + 10))
 
 
+@pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("options", "weighted", "hops"),
     [
@@ -216,6 +222,7 @@ def targets_of(count):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("layout", ["shard_map", "folded_4"])
 @pytest.mark.parametrize("weighted", [False, True])
 @pytest.mark.parametrize("streaming", [False, True])
@@ -234,6 +241,8 @@ def test_send_less_has_the_bits_of_native_collectives(
     assert_same_bits(found, run())
 
 
+@pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(
     "name",
     [

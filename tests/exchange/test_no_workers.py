@@ -21,6 +21,7 @@ def test_a_program_under_jit_learns_of_workers_and_sites(axis_name):
         jax.jit(lambda x: dj.average(x, axis_name))(1.0)
 
 
+@pytest.mark.slow
 def test_the_way_to_workers_gives_the_step_of_the_whole_batch():
     tx = dj.all_reduce_sgd(1.0)
 

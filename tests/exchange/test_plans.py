@@ -40,12 +40,14 @@ def digraphs(draw):
     return draw(st.permutations(sorted(draw(pairs)))), size
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None, suppress_health_check=SLOW)
 @given(digraphs())
 def test_random_digraphs_take_as_many_rounds_as_their_degree(case):
     assert_fewest_partial_permutations(*case)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_dense_random_digraphs(seed):
     graph = nx.gnp_random_graph(16, 0.6, seed=seed, directed=True)
@@ -129,6 +131,7 @@ def layouts(draw):
     return rng.normal(size=(n, n)) * keep, num_devices
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None, suppress_health_check=SLOW)
 @given(layouts())
 def test_plan_equals_the_matrix_product(case):

@@ -58,6 +58,8 @@ def train(layout, algorithm):
     return np.asarray(run(x, TARGETS)), primitives(run, x, TARGETS)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("layout", ["folded_4", "folded_2", "one_per_device"])
 @pytest.mark.parametrize(
     "name", ["d_psgd", "d2", "detag", "sgp", "d_psgd_one_peer", "choco_sgd_top_k"]
@@ -81,6 +83,7 @@ PAIRS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check_vma", [False, True])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "int8", "uint32", "bool"])
 @pytest.mark.parametrize("swapped", PAIRS)

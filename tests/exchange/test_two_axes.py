@@ -8,6 +8,8 @@ import pytest
 
 import decentral_jax as dj
 
+pytestmark = pytest.mark.slow
+
 SIZES = {"hub": 4, "worker": 2}
 SIGNS = dj.compression.bidirectional(dj.compression.sign())
 

@@ -8,6 +8,8 @@ import pytest
 import decentral_jax as dj
 from decentral_jax._exchange.axis import divided
 
+pytestmark = pytest.mark.slow
+
 # Workers and devices. In float32, n * (1 / n) is not 1 for 41, 47, 55, 61, 82, and 83.
 COUNTS = [(41, 1), (47, 1), (55, 5), (61, 1), (82, 2), (123, 3), (7, 7), (6, 6)]
 
@@ -36,7 +38,6 @@ def test_one_worker_that_disagrees_is_noticed(count, devices):
     np.testing.assert_allclose(found, 1 - 1 / count, rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_whole_quotients_are_exact_for_any_number_of_workers():
     whole = np.arange(-100, 1000, dtype=np.float32)
     counts = range(1, 257)

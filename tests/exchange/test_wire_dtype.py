@@ -62,6 +62,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_equals_the_matrix_product_of_rounded_arrays(layout):
     def every_case(x):
@@ -108,6 +109,7 @@ def test_many_neighbors_are_rounded_on_one_device():
     np.testing.assert_array_equal(np.isnan(found).any(1), dense.matrix[:, 0] != 0)
 
 
+@pytest.mark.slow
 def test_the_mean_does_not_drift():
     """100 rounds on a ring: rounding moves the mean by 7e-3 if all is bfloat16."""
     x = np.random.default_rng(0).standard_normal((N, 10_000), np.float32)
@@ -150,7 +152,7 @@ def optimizers(wire_dtype):
     }
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", optimizers(None))
 def test_algorithms_send_half_the_bytes(name):
     params = {"a": jnp.zeros((4, 16)), "b": jnp.zeros(8)}
@@ -196,6 +198,7 @@ COLLECTIVE = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("step", "dtype"),
     [
@@ -218,6 +221,7 @@ def test_compiled_collectives_have_two_bytes_per_entry(step, dtype):
     } == {"u16"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["vmap", "shard_map"])
 def test_gradients_pass_through_messages_in_half_precision(layout):
     """A bitcast alone would make all of them zero."""
@@ -276,6 +280,7 @@ def trained(steps, *wire_dtypes):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["shard_map", "folded_2"])
 def test_algorithms_are_the_same_in_every_layout(layout):
     """Rounding happens to each worker's array, not to the sum of a device."""
@@ -285,6 +290,7 @@ def test_algorithms_are_the_same_in_every_layout(layout):
         np.testing.assert_allclose(found[name], models, atol=1e-6, err_msg=name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [

@@ -57,6 +57,7 @@ CASES = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("command", CASES)
 def test_resumes_after_an_interrupt(run, monkeypatch, capsys, command):
     owner, name, interrupted, file = CASES[command]

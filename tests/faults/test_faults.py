@@ -39,6 +39,7 @@ def trees(rng, rounds=1):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire_dtype", [None, "bfloat16"])
 @pytest.mark.parametrize("n", [4, 32])
 @pytest.mark.parametrize("graph", [dj.topology.ring, dj.topology.complete])
@@ -64,6 +65,8 @@ def test_accelerated_mix_without_the_missing():
     assert found[active].std() < 0.8 * x[active].std()
 
 
+@pytest.mark.slow
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_4", "folded_2"])
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_mix_without_the_missing(name, layout, x64):
@@ -108,6 +111,7 @@ def test_values_of_missing_workers_do_not_propagate(layout):
     np.testing.assert_array_equal(mapped(x, active), x)
 
 
+@pytest.mark.slow
 def test_half_precision_keeps_its_dtype():
     x = jnp.arange(8, dtype=jnp.bfloat16)
     active = jnp.arange(8, dtype=jnp.int32) != 3
@@ -117,6 +121,7 @@ def test_half_precision_keeps_its_dtype():
     np.testing.assert_allclose(np.asarray(mixed, np.float32), expected, rtol=1e-2)
 
 
+@pytest.mark.slow
 def test_a_full_mask_changes_nothing():
     """Equal up to the rounding of sums."""
     x = np.random.default_rng(0).normal(size=(8, 5)).astype(np.float32)
@@ -135,6 +140,7 @@ def sampled_active(rounds, missing, seed, layout="vmap"):
     return np.asarray(LAYOUTS[layout](worker)(np.zeros(8)))
 
 
+@pytest.mark.slow
 def test_sample_active():
     """Exactly 3 workers are missing, which depend on the round and the seed."""
     rounds = functools.partial(sampled_active, 200, 3)
@@ -194,6 +200,7 @@ def random_active(steps, missing):
     return places >= missing
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_the_mean_is_preserved(name, x64):
     """Only the mean gradient moves the mean, regardless of missing workers."""
@@ -208,6 +215,7 @@ def test_the_mean_is_preserved(name, x64):
     assert kept[:, -1].std(0).max() < 0.6 * x.std(0).max()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_missing_workers_change_the_run(name, x64):
     x = np.random.default_rng(0).normal(size=(8, 6))
@@ -221,6 +229,7 @@ def test_missing_workers_change_the_run(name, x64):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["d_psgd", "detag", "choco", "choco, linear"])
 def test_runs_converge_with_missing_workers(name, x64):
     """They reach the optimum of the mean loss as closely as with all workers."""
@@ -239,6 +248,7 @@ def test_runs_converge_with_missing_workers(name, x64):
     assert ends[2] < max(2 * ends[0], 0.03)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 def test_guard(bad):
     tx = optax.chain(dj.zero_nonfinite_updates(), optax.sgd(1.0))
@@ -262,6 +272,7 @@ NETWORKS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NETWORKS)
 def test_a_thousand_steps_with_nans(name):
     """One worker's gradient is NaN in every third step."""
@@ -346,6 +357,8 @@ SUPPORTS_ACTIVE = (
 )
 
 
+@pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("name", registry.ALGORITHMS)
 def test_no_algorithm_ignores_who_is_missing(name):
     """An algorithm leaves missing workers out or raises an error."""

@@ -159,7 +159,7 @@ def wide_series(folder, size):
     tabular._read_m4(folder, "c.csv", at_least=1)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [wide_rows, long_cell, wide_series])
 def test_time_grows_linearly(tmp_path, task):
     """Twenty times the input would otherwise take 400 times as long."""
@@ -171,6 +171,7 @@ def test_time_grows_linearly(tmp_path, task):
     assert seconds[2] < 80 * seconds[1] + 0.2
 
 
+@pytest.mark.slow
 def test_a_trace_needs_memory_in_proportion_to_its_peers():
     n, steps = 1000, 5
     records = [

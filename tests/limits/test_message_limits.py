@@ -52,6 +52,7 @@ def test_the_longest_message_arrives_and_leaves_the_next_one():
         assert received(receiver, 10) == {"b": 1}
 
 
+@pytest.mark.slow
 def test_process_0_waits_on_after_strange_messages():
     [port] = free_ports(1)
     with ThreadPoolExecutor(1) as pool:
@@ -74,6 +75,7 @@ def meeting(monkeypatch):
         yield meeting
 
 
+@pytest.mark.slow
 def test_the_listener_of_planning_survives_strange_messages(meeting):
     meeting.wait(0, lambda _: None)
     port = meeting.machines[0].port
@@ -88,6 +90,7 @@ def answer_once(server, message):
         connection.sendall(encoded(message))
 
 
+@pytest.mark.slow
 def test_planning_checks_answers_and_spells_out_their_escapes(meeting):
     other = meeting.machines[1]
     hello = {**meeting._hello(), "versions": "\x1b[2J", "problems": ["\x1b[2J"]}
@@ -105,7 +108,7 @@ def test_planning_checks_answers_and_spells_out_their_escapes(meeting):
     assert [r"\x1b[2J" in line and line.isprintable() for line in told] == [True] * 2
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "reason"),
     [

@@ -39,6 +39,7 @@ def events(folder):
     return found, sessions
 
 
+@pytest.mark.slow
 def test_tensorboard(tmp_path):
     pytest.importorskip("tensorboardX", reason="needs tensorboardX")
     logger = TensorBoard(tmp_path)
@@ -67,6 +68,7 @@ def test_tensorboard_resumes(tmp_path, start, hidden):
     assert sessions == [(hidden, 1), (hidden, 1)]
 
 
+@pytest.mark.slow
 def test_tensorboard_keeps_a_file_of_the_same_second(tmp_path, monkeypatch):
     pytest.importorskip("tensorboardX", reason="needs tensorboardX")
     now = time.time()

@@ -73,6 +73,7 @@ def mixed_by(layout, names):
     return LAYOUTS[layout](every_case)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_equals_the_matrix_product(layout, x64):
     run = mixed_by(layout, CASES)
@@ -107,6 +108,7 @@ def test_nan_stays_with_the_neighbors(layout, x64):
 ACCURACY = {"float64": (0, 1e-12), "float32": (0, 1e-6), "bfloat16": (2**-8, 1e-6)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_2"])
 def test_trees_of_several_dtypes(layout, x64):
     """Dtypes, shapes and structure stay; sums are in at least float32."""
@@ -137,6 +139,7 @@ def test_trees_of_several_dtypes(layout, x64):
             np.testing.assert_allclose(np.asarray(y, float), want, rtol, atol)
 
 
+@pytest.mark.slow
 def test_many_neighbors(x64):
     """More neighbors than `DENSE_FROM`: a matrix product on one device."""
     dense = dj.topology.erdos_renyi(32, 0.95, seed=0)
@@ -157,6 +160,7 @@ def test_many_neighbors(x64):
 LOPSIDED = Topology(np.array([[0.7, 0.3], [0.1, 0.9]]), "lopsided")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "num_devices"),
     [((4, 2), 8), ((4, 2), 4), ((4, 2), 2), ((4, 2), 1), ((2, 4), 4), ((1, 8), 4)],
@@ -202,6 +206,7 @@ def residual(x):
     return np.linalg.norm(x - x.mean(0))
 
 
+@pytest.mark.slow
 def test_contraction_is_the_spectral_prediction(x64):
     """Factor per round of the slowest mode: lambda, or sqrt(eta) when accelerated."""
     rounds, second, eta = 20, RING.second_eigenvalue, momentum(RING)
@@ -219,6 +224,7 @@ def test_contraction_is_the_spectral_prediction(x64):
     np.testing.assert_allclose(fast, shrink * slowest, atol=1e-13)
 
 
+@pytest.mark.slow
 def test_residual_after_ten_rounds(x64):
     """Storing a mixed z_{r-1} instead would give 2.4e-2."""
 
@@ -261,6 +267,7 @@ def test_an_exact_average_now_and_then(layout):
         assert sent == alone
 
 
+@pytest.mark.slow
 def test_missing_workers_in_one_round_of_a_schedule():
     """The graph of a round is not connected."""
     pair = dj.topology.schedule([dj.topology.ring(4)] * 2)[0]
@@ -274,6 +281,7 @@ def test_missing_workers_in_one_round_of_a_schedule():
         np.testing.assert_allclose(mixed, present @ x, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_missing_workers_with_wide_dtypes(x64):
     x, active = jnp.ones(N), jnp.ones(N, bool)
     for x in (jnp.ones(N), jnp.ones(N, jnp.complex64)):
@@ -281,6 +289,7 @@ def test_missing_workers_with_wide_dtypes(x64):
         np.testing.assert_allclose(mixed, x, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_missing_workers_with_other_kinds_of_leaves():
     """Complex arrays beside real ones, and Python's numbers."""
     x = jnp.arange(4.0)
@@ -317,6 +326,7 @@ def test_one_worker():
     assert over_workers(lambda x: dj.mix(x, one_peer, step=3), x) == x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize(
     "dtype",
@@ -363,6 +373,7 @@ def test_nonfinite_values_reach_only_neighbors(num_devices, bad):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("layout", "n"),
     [("vmap", 8), ("folded_2", 8), ("shard_map", 8), ("vmap", 32), ("folded_4", 32)],

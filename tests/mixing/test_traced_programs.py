@@ -95,6 +95,7 @@ def test_big_leaves_get_their_own_messages():
     assert messages(RING, tree) == [("float32", full)] * 2 + [("float32", full + 6)] * 2
 
 
+@pytest.mark.slow
 def test_folding_sends_only_the_rows_needed():
     assert (
         messages(RING, TREE, "folded_4") == [("float32", 10)] * 2 + [("uint16", 5)] * 2
@@ -115,7 +116,7 @@ def test_complete_graph_is_one_all_reduce_per_dtype():
     assert not counts["ppermute"]
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["detagm_phase_end", "defacto"])
 def test_cond_on_the_counter_stays_a_cond_under_vmap(name):
     tx = ALGORITHMS[name].make(0.1)
@@ -141,6 +142,7 @@ def exchanges(t):
     ]
 
 
+@pytest.mark.slow
 def test_no_collective_under_vmap():
     program = LAYOUTS["vmap"](lambda x: [fn(x) for fn in exchanges(0)])
     jaxpr = jax.make_jaxpr(program)(*stacked_ones())

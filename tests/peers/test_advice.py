@@ -16,13 +16,14 @@ import decentral_jax as dj
 from tests.support.pages import DOCS, code_in, marked
 from tests.support.peers.together import RING, TARGETS, new_addresses, together
 
+pytestmark = pytest.mark.slow
+
 # The recipe ends at step 200. From LATE on, it changes a model by about 0.5.
 EARLY = 2
 LATE = 195
 MODELS = {EARLY: np.zeros(3, np.float32), LATE: np.full(3, 100, np.float32)}
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("standard_promotion")
 @pytest.mark.parametrize(
     ("saved_step", "neighbor_step"),
@@ -102,7 +103,6 @@ def test_a_wrong_model_reaches_the_last_mean_unless_all_neighbors_ignore_it(
         assert np.min(found) > 200
 
 
-@pytest.mark.slow
 def test_the_recipe_learns_with_the_guides_local_steps():
     recipe = (DOCS / "recipes/peers.py").read_text("utf-8")
     shared = {}

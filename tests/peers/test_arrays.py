@@ -19,6 +19,7 @@ from decentral_jax.peers._rule import Rule
 from tests.support.peers.together import new_addresses, together
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [None, dj.compression.identity()], ids=str)
 def test_dtypes_and_shapes_stay(compressor):
     params = {"a": jnp.ones((2, 3), jnp.bfloat16), "b": jnp.ones([], jnp.float32)}
@@ -82,6 +83,7 @@ def test_a_large_array_is_never_whole_on_a_device():
         assert "f32[8,40000]" not in text
 
 
+@pytest.mark.slow
 def test_donated_parameters_have_been_copied():
     """The caller's next step may reuse their memory while they are sent."""
     double = jax.jit(lambda x: 2 * x, donate_argnums=0)
@@ -118,6 +120,7 @@ def test_steps_leave_nothing_behind():
     assert threads_after == threads
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [10, 5000])
 def test_updates_may_widen_the_model(size):
     """Neighbors receive it in the dtype of the initial parameters."""
@@ -136,6 +139,7 @@ def test_updates_may_widen_the_model(size):
     np.testing.assert_array_equal(found, 0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [{}, {"compressor": dj.compression.sign()}, {"outer": optax.sgd(1.0, 0.5)}],

@@ -48,6 +48,7 @@ def test_news_that_no_message_brings():
 # Waiting.
 
 
+@pytest.mark.slow
 def test_who_is_reported_as_late():
     rig = Rig(complete(5), links=[1, 2, 3]).answer(1, 5).status(2, Phase.CLOSING)
     assert rig.decide() == Wait(3.0)
@@ -55,6 +56,7 @@ def test_who_is_reported_as_late():
     assert ([*mix.models], mix.late) == ([1], [3])
 
 
+@pytest.mark.slow
 def test_a_late_neighbor_is_awaited_again_after_any_sign_of_life():
     for sign in (
         lambda rig: rig.request(1, 2),
@@ -84,6 +86,7 @@ def test_a_status_holds_until_a_model_follows():
     assert isinstance(rig.answer(1, 5, range(2)).decide(), Wait)
 
 
+@pytest.mark.slow
 def test_each_piece_and_acknowledgment_prolongs_the_wait():
     rig = Rig(complete(2), links=[1]).answer(1, 5, range(2))
     assert rig.wait(8).answer(1, 5, range(2, 4)).decide() == Wait(8 + 10 + 3)
@@ -96,6 +99,7 @@ def test_each_piece_and_acknowledgment_prolongs_the_wait():
     assert rig.decide() == Wait(3)
 
 
+@pytest.mark.slow
 def test_a_peer_is_busy_while_a_model_is_on_its_way_to_it():
     rig = Rig().answer(1, 5, range(2))
     assert rig.own_status().is_busy
@@ -123,6 +127,7 @@ def test_a_model_serves_several_steps_within_the_staleness():
     assert [*rig.start(6).decide().models] == [1]
 
 
+@pytest.mark.slow
 def test_a_model_is_not_kept_for_a_neighbor_that_was_too_late():
     rig = Rig(complete(2), links=[1])
     rig.wait(3).decide()
@@ -185,6 +190,7 @@ def test_changes_of_what_it_does_not_hold_are_refused(kind, caplog):
 # Requests.
 
 
+@pytest.mark.slow
 def test_requests_are_repeated_once_per_second_and_acknowledged_in_batches(monkeypatch):
     rig = Rig(step=None, meet=60.0).status(1, Phase.MEETING, 0)
     for _ in range(25):
@@ -285,6 +291,7 @@ def test_the_outer_state_is_handed_over_between_exchanges():
     assert rig.request(1, None, Kind.HANDOVER, "another").served(1) == {5}
 
 
+@pytest.mark.slow
 def test_a_follower_gives_up_on_a_leader_that_is_silent():
     rig = Rig(complete(2), links=[1]).wait(100).following()
     assert rig.decide() == Wait(110)
@@ -313,6 +320,7 @@ def test_a_follower_gives_up_on_a_leader_that_is_replaced_or_refused():
     assert isinstance(rig.decide(), Adopt)
 
 
+@pytest.mark.slow
 def test_a_model_to_adopt_may_be_older_than_the_one_that_it_wanted():
     rig = Rig().alone()
     rig.link(1, True)
@@ -340,6 +348,7 @@ def test_a_peer_that_was_alone_serves_only_those_who_follow_it():
     assert rig.request(1, None, Kind.HANDOVER).served(1) == {5}
 
 
+@pytest.mark.slow
 def test_a_peer_that_returns_asks_anew_and_uses_no_old_model():
     rig = Rig(complete(3, None)).status(1, Phase.MEETING, 0).answer(1, 5).alone()
     rig.wait(100).start(6).link(1, True)

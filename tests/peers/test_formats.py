@@ -106,6 +106,7 @@ def test_the_fields_of_a_trace_can_be_saved_with_numpy(tmp_path):
         np.testing.assert_array_equal(file["used"], trace.used, strict=True)
 
 
+@pytest.mark.slow
 def test_the_folder_of_records_may_begin_with_a_tilde(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in "HOME", "USERPROFILE":

@@ -20,6 +20,7 @@ from tests.support.peers.together import (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [RING, PAIRS, dj.topology.complete(N)], ids=str)
 def test_equals_decentralized_sgd(topology):
     found = together(train, topology=topology)
@@ -31,6 +32,7 @@ def test_equals_decentralized_sgd(topology):
 COMPRESSORS = [dj.compression.top_k(k=2), dj.compression.sign()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=str)
 def test_compressed_changes_equal_compressed_gossip(compressor):
     """With gradients that do not depend on the parameters.
@@ -80,6 +82,7 @@ def test_compression_saves_bytes():
     assert changes == [2 * 10 * 3 * 8] * N
 
 
+@pytest.mark.slow
 def test_the_trace_says_whose_models_were_used():
     traces = together(lambda peer, i: (train(peer, i, steps=3), peer.trace)[1])
     for i, trace in enumerate(traces):

@@ -50,6 +50,7 @@ def test_everybody_has_a_partner(number):
     assert len(met) == number * (number - 1)
 
 
+@pytest.mark.slow
 def test_peers_come_and_go():
     """Also the one whose address the others know."""
     [address], end = new_addresses(1), threading.Event()
@@ -120,6 +121,7 @@ def wait_for_others(peer, number):
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 def test_pairs_keep_the_mean_and_end_with_it():
     """Two of the peers do not listen, and the table shows them, too."""
     [address], together = new_addresses(1), threading.Barrier(5)
@@ -143,7 +145,7 @@ def test_pairs_keep_the_mean_and_end_with_it():
     np.testing.assert_allclose(last, 2, rtol=1e-6)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
@@ -167,12 +169,14 @@ def test_where_announce_makes_no_sense():
         joined("127.0.0.1:1", announce="gate.example:80", bind="")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bind", ["", None])
 def test_a_listed_peer_warns_that_it_opens_a_port_despite_bind(caplog, bind):
     dj.peers.Peer(np.zeros(2), bind=bind, **ALONE).close()
     assert ("opens a port" in caplog.text) == (bind == "")
 
 
+@pytest.mark.slow
 def test_a_peer_follows_its_machine_to_another_address(board, monkeypatch):
     monkeypatch.setattr(_transport, "MOVE_CHECK", 0.0)
     with joined("127.0.0.1:7000", meet=0.0) as peer:

@@ -54,6 +54,7 @@ def eavesdropped(target, heard):
     return f"127.0.0.1:{listener.getsockname()[1]}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["none", "one"])
 def test_an_eavesdropper_reads_nothing_with_a_key(monkeypatch, name):
     """Only one of the peers reaches the other, and that is enough for both."""
@@ -70,6 +71,7 @@ def test_an_eavesdropper_reads_nothing_with_a_key(monkeypatch, name):
     assert [word in text for word in (MARK, b"Request")] == [name == "none"] * 2
 
 
+@pytest.mark.slow
 def test_strangers_get_nothing_and_disturb_nobody(monkeypatch):
     """Without the key, with another one, with half of it, and without ZeroMQ."""
     set_key(monkeypatch, "other")
@@ -127,6 +129,7 @@ def wait_until(condition):
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "reasons"),
     [
@@ -156,6 +159,7 @@ def test_peers_with_other_keys_say_so(monkeypatch, caplog, names, reasons):
     assert [caplog.text.count(text) for text in expected] == [1, 1]
 
 
+@pytest.mark.slow
 def test_a_newcomer_with_another_key_is_told_of_it(monkeypatch, caplog):
     """ZeroMQ tells the reason only to the side that listens."""
     [address] = reserved = launch._free_addresses(1)
@@ -168,6 +172,7 @@ def test_a_newcomer_with_another_key_is_told_of_it(monkeypatch, caplog):
     )
 
 
+@pytest.mark.slow
 def test_only_with_the_key_can_peers_be_watched(monkeypatch):
     set_key(monkeypatch, "one")
     given = {"index": 0, "addresses": launch._free_addresses(1)}
@@ -179,6 +184,7 @@ def test_only_with_the_key_can_peers_be_watched(monkeypatch):
             assert steps == [0] * (name == "one")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["", "secret", "1a" * 31, "1g" * 32, "1a" * 33])
 def test_wrong_keys_are_refused_without_naming_them(monkeypatch, capsys, text):
     """An empty one may come from a missing file."""

@@ -152,6 +152,7 @@ def check_all(seeds):
                 raise
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_pieces")
 def test_random_failures():
     check_all(range(4))

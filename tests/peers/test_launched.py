@@ -136,6 +136,7 @@ def test_peers_that_return_after_others_have_finished(
     assert sorted(ends) == [19 if saved else 14] * 2 + [19] * 2
 
 
+@pytest.mark.slow
 def test_a_peer_that_fails_to_return_is_given_up(tmp_path, capfd):
     """The others continue, as without it."""
     program = """

@@ -22,6 +22,8 @@ from tests.support.peers.together import (
     together,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def test_peers_that_have_ended_are_shown():
     """Otherwise, the table of a run that has ended would be empty."""

@@ -6,6 +6,8 @@ import pytest
 
 import decentral_jax as dj
 
+pytestmark = pytest.mark.slow
+
 INITIAL, LOADED = np.random.default_rng(0).normal(size=(2, 40, 50)).astype("float32")
 
 

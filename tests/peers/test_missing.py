@@ -24,8 +24,9 @@ from tests.support.peers.together import (
     train,
 )
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize("staleness", [0, None])
 def test_public_models_stay_equal_when_a_peer_misses_changes(staleness):
     """Otherwise, peers without updates would not agree in the end.
@@ -94,7 +95,6 @@ def test_a_slow_peer_delays_nobody_beyond_the_bound(staleness):
     assert traces[0][-1].step == (29 if staleness is None else 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "ahead", "waits"),
     # With random pairs, it is behind by fewer steps than there are matrices, and some
@@ -139,7 +139,6 @@ def test_a_peer_that_was_silent_catches_up(topology, ahead, waits):
     np.testing.assert_allclose([x for _, x in found], expected, atol=2e-6)
 
 
-@pytest.mark.slow
 def test_a_peer_that_was_cut_off_follows_the_others(board):
     """Although it took more steps than they did."""
     addresses, n = new_addresses(3), 3
@@ -300,7 +299,6 @@ def test_a_timeout_may_be_longer_than_any_run():
         np.testing.assert_array_equal(peer.start(peer.params).mixed(), 1)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("bad", "error"), [("5", TypeError), (np.nan, ValueError)])
 def test_the_timeout_of_a_call_must_be_a_number(bad, error):
     alone = {"index": 0, "addresses": ["127.0.0.1:0"]}

@@ -131,6 +131,7 @@ def test_an_address_that_has_worked_beats_a_guess():
     assert net.live(20).nodes[0].membership.own.address == SEED
 
 
+@pytest.mark.slow
 def test_peers_behind_any_routers_average_in_every_step():
     net = internet("cloud", "cloud", "home", "home", trains=True).live(40)
     for i, used in net.used.items():
@@ -143,6 +144,7 @@ def test_peers_behind_any_routers_average_in_every_step():
     assert net.board.of(0).bytes_sent == pytest.approx(own + relayed, rel=0.15)
 
 
+@pytest.mark.slow
 def test_peers_behind_home_routers_find_another_relay():
     net = internet("public", "public", "home", "home", "public", trains=True).live(15)
     net.end(0)
@@ -245,6 +247,7 @@ def test_wrong_entries_in_a_list_of_peers_are_ignored():
     assert net.present() == {0: [15, 77]}
 
 
+@pytest.mark.slow
 def test_messages_about_many_peers_and_metrics_fit_into_a_frame(monkeypatch):
     net = internet("public").live(1)
     send, sent = visitor(net), []
@@ -285,7 +288,7 @@ def test_a_node_repeats_requests_forgets_silent_peers_and_reports():
     assert net.live(12).present() == {0: [77]}
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["public", "cloud", "home"])
 def test_no_link_goes_down_while_peers_join(kind, monkeypatch):
     """Others hear of a peer before it names its relay.

@@ -8,6 +8,8 @@ import pytest
 import decentral_jax as dj
 from tests.support.peers.together import ALONE, RING, TARGETS, N, together
 
+pytestmark = pytest.mark.slow
+
 
 def test_values_that_are_not_finite_reach_nobody():
     def program(peer, i):
@@ -21,7 +23,6 @@ def test_values_that_are_not_finite_reach_nobody():
     np.testing.assert_allclose(three, (2 * 3 + 2) / 3, rtol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [None, dj.compression.sign()], ids=str)
 def test_peers_recover_from_values_that_are_not_finite(compressor):
     """All start from such values, and one has them once again."""
@@ -44,7 +45,6 @@ def test_peers_recover_from_values_that_are_not_finite(compressor):
     np.testing.assert_allclose(found, found[:1].repeat(N, axis=0), atol=1e-3)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("outer", [None, optax.sgd(1.0)], ids=["plain", "outer"])
 def test_a_peer_says_when_its_own_model_is_not_finite(outer, caplog):
     with dj.peers.Peer(jnp.zeros(1), outer=outer, **ALONE) as peer:

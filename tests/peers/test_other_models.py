@@ -49,6 +49,7 @@ def test_other_weights_have_another_name():
     assert len(set.union(*names)) == 3
 
 
+@pytest.mark.slow
 def test_other_models_are_refused_by_name():
     addresses = new_addresses(2)
     pair = dj.topology.complete(2)
@@ -65,6 +66,7 @@ def test_other_models_are_refused_by_name():
             result.result()
 
 
+@pytest.mark.slow
 def test_another_structure_is_refused():
     def program(peer, i):
         with pytest.raises(ValueError, match="shapes"):
@@ -73,6 +75,7 @@ def test_another_structure_is_refused():
     together(program, topology=dj.topology.complete(1))
 
 
+@pytest.mark.slow
 def test_peers_with_models_of_other_sizes_notice():
     """Although neither could receive the other one's model, or only one could."""
     addresses = new_addresses(2)
@@ -113,6 +116,7 @@ def test_a_late_peer_with_another_model_ends_alone():
     assert set(second) == {0}
 
 
+@pytest.mark.slow
 def test_a_peer_that_went_on_alone_ignores_another_model():
     addresses = new_addresses(2)
     make = functools.partial(

@@ -24,6 +24,8 @@ from tests.support.peers.together import (
     together,
 )
 
+pytestmark = pytest.mark.slow
+
 COMPLETE, PERIOD, EXCHANGES = dj.topology.complete(N), 5, 6
 OUTER = optax.sgd(0.7, momentum=0.6, nesterov=True)
 
@@ -309,7 +311,6 @@ def test_a_saved_outer_state_continues_the_run():
         run_alone(None, first[-1], 5, 10, state)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("sgd", [optax.sgd, optax.inject_hyperparams(optax.sgd)])
 def test_an_outer_schedule_follows_the_step_without_a_state(sgd):
     models, _ = run_alone(sgd(optax.linear_schedule(1.0, 0.0, 10)), jnp.zeros(2), 7, 10)
@@ -324,7 +325,6 @@ class Scheduled(Counting):
     schedules = ("ticks",)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("kind", "first"), [(Counting, 1.0), (Scheduled, 0.2)])
 def test_a_counter_of_ones_own_is_moved_if_its_state_names_it(kind, first):
     def update(updates, state, params):
@@ -367,7 +367,6 @@ def test_a_newcomer_gets_the_model_and_the_momentum(other):
     assert np.allclose(old, new) == (other != "another")
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("topology", "outer", "kappa"),
     [

@@ -379,7 +379,7 @@ def test_an_ignored_neighbor_is_neither_awaited_nor_used_nor_followed():
     assert {j for step in world.history[0] for j in step.used} == {1}
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("has_outer", [False, True])
 def test_a_peer_that_returns_downloads_one_model_and_is_awaited(has_outer):
     world = slow(World(complete(3), size=40, steps=6, has_outer=has_outer), 8.0)
@@ -418,6 +418,7 @@ def test_nobody_waits_for_a_peer_that_waits_for_the_outer_state():
     np.testing.assert_allclose(world.models[2], world.models[0])
 
 
+@pytest.mark.slow
 def test_a_peer_that_was_cut_off_follows_however_far_it_has_come():
     world = World(complete(3), steps=600, compute=[1.0, 1.0, 0.05])
     process = []
@@ -442,6 +443,7 @@ def test_a_new_peer_follows_one_that_was_alone_and_not_the_reverse():
     assert world.begun_at[1] < 10.1
 
 
+@pytest.mark.slow
 def test_a_new_peer_prefers_neighbors_that_have_trained_with_others():
     world = World(path(4), steps=400, compute=[0.05, 1.0, 1.0, 1.0])
     # Both answer while it is suspended.
@@ -453,6 +455,7 @@ def test_a_new_peer_prefers_neighbors_that_have_trained_with_others():
     assert [*next(x for x in world.history[1] if x.adopted).used] == [2]
 
 
+@pytest.mark.slow
 def test_a_follower_gives_up_on_a_leader_that_is_replaced_or_silent():
     """The leader's new process has an untrained model."""
     world = slow(World(complete(2), size=40, steps=100, compute=[0.1, 0.1]), 80.0)

@@ -72,6 +72,7 @@ def replayed(trace, topology):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("topology", [RING, PAIRS], ids=str)
 @pytest.mark.parametrize("staleness", [0, 2, None])
 def test_a_replay_equals_the_run(staleness, topology, tmp_path):
@@ -86,6 +87,7 @@ def test_a_replay_equals_the_run(staleness, topology, tmp_path):
         np.testing.assert_allclose(replayed(trace, topology), params, atol=2e-6)
 
 
+@pytest.mark.slow
 def test_a_replay_of_peers_that_come_and_go(tmp_path, monkeypatch):
     """Also of one that ends in its first step, after another one has used its model."""
     monkeypatch.setenv("DECENTRAL_JAX_KEY", "1a" * 32)
@@ -140,6 +142,7 @@ def test_a_replay_of_peers_that_come_and_go(tmp_path, monkeypatch):
     np.testing.assert_allclose(replayed, [found[i] for i in trace.peers], atol=2e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_2"])
 def test_a_replay_is_the_same_in_all_layouts(layout):
     """Also if a peer was gone, and took over the model of another one."""
@@ -185,6 +188,7 @@ def test_a_replay_is_the_same_in_all_layouts(layout):
     np.testing.assert_allclose(found, x, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_equal_peers_are_simulated_as_decentralized_sgd():
     trace = dj.peers.simulate(RING, np.ones(N), STEPS, message_seconds=0.5)
     assert len(trace) == STEPS
@@ -268,6 +272,7 @@ def test_records_that_were_saved_again(tmp_path):
         dj.peers.load_trace(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
 def test_a_full_disk_ends_only_the_record(tmp_path, caplog):
     """Half a last line, which it leaves, does not keep the run from continuing."""
@@ -299,6 +304,7 @@ def test_a_full_disk_ends_only_the_record(tmp_path, caplog):
         dj.peers.load_trace(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_replay_of_a_peer_that_returned_to_an_earlier_step(tmp_path):
     """It was ahead of its neighbors, took over a model, and repeated steps."""
     addresses, returned = new_addresses(N), threading.Event()
@@ -329,6 +335,7 @@ def test_a_replay_of_a_peer_that_returned_to_an_earlier_step(tmp_path):
     np.testing.assert_allclose(replayed(trace, RING), params, atol=2e-6)
 
 
+@pytest.mark.slow
 def test_a_trace_ends_where_its_records_no_longer_fit(tmp_path, caplog):
     """Lost entries do not pass for steps that nobody has taken."""
     lost = [Heard(0, {}, 0.0), Heard(3, {}, 0.4)]
@@ -342,6 +349,7 @@ def test_a_trace_ends_where_its_records_no_longer_fit(tmp_path, caplog):
     assert "the trace ends after 2 rounds: peer 1 used models {0: 2}" in caplog.text
 
 
+@pytest.mark.slow
 def test_records_of_a_run_that_continues(tmp_path):
     """A second job from a checkpoint continues the files."""
 
@@ -411,6 +419,8 @@ RULES = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("staleness", [0, None])
 @pytest.mark.parametrize("name", RULES)
 def test_a_record_with_any_rule_replays(name, staleness, tmp_path):

@@ -111,6 +111,7 @@ def test_messages_wait_for_the_greeting_and_take_the_first_connection_to_open():
     assert rig.told() == [("accepted", Cancel(1)), ("accepted", Cancel(2))]
 
 
+@pytest.mark.slow
 def test_a_peer_that_cannot_be_dialed_is_reached_by_its_relay_for_a_while():
     rig = Rig(ONE, TWO).greet("relay", 1).tell(2, 1)
     assert rig.take(Closed(rig.dialed[0])).tell(2, 2).told() == [
@@ -141,6 +142,7 @@ def test_an_observer_is_answered_the_way_that_it_has_come():
         assert not rig.tell(-5, 2).told()
 
 
+@pytest.mark.slow
 def test_a_connection_stays_open_while_it_is_used_in_either_direction():
     rig = Rig(ONE, TWO).tell(1, 0).tell(2, 0)
     relay, other = rig.dialed
@@ -252,6 +254,7 @@ def test_an_address_that_has_worked_survives_a_new_relay():
     )
 
 
+@pytest.mark.slow
 def test_a_connection_is_idle_from_its_greeting_on():
     rig = Rig(membership=Listed(0, {0: OWN}))
     rig.membership.keeps = lambda _: False

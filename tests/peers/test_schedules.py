@@ -12,6 +12,8 @@ from decentral_jax.peers._wire import Kind
 from tests.support.peers.rig import Rig
 from tests.support.peers.world import add_failures, random_world, use_small_pieces
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch):
@@ -77,12 +79,10 @@ def test_delays_and_losses_keep_the_mean():
     check_all(check_with_losses, range(60))
 
 
-@pytest.mark.slow
 def test_peers_recover_from_failures():
     check_all(check_with_failures, range(60))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 10_000, 500))
 @pytest.mark.sample(1, rotates=True)
 def test_ten_thousand_schedules_of_failures(first):
@@ -90,7 +90,6 @@ def test_ten_thousand_schedules_of_failures(first):
     check_all(check_with_losses, range(first, first + 100))
 
 
-@pytest.mark.slow
 def test_the_table_of_transitions_has_no_needless_entry(monkeypatch):
     seen = set()
     enter = Protocol._enter

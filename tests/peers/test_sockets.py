@@ -96,6 +96,7 @@ def test_missing_peers_are_shown():
     assert "in 2 parts" in out
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_peers_listen_only_on_loopback():
     """Sockets in state 0A listen; 0100007F is 127.0.0.1."""
@@ -112,6 +113,7 @@ def test_peers_listen_only_on_loopback():
         assert found == [f"0100007F:{port}"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("peers", "number", "message"),
     [
@@ -137,6 +139,7 @@ def test_addresses_from_the_environment(monkeypatch, peers, number, message):
         dj.peers.Peer(jnp.zeros(2), ALONE["topology"])
 
 
+@pytest.mark.slow
 def test_an_address_to_listen_on():
     given = {"index": 0, "addresses": ["peer.example:7000"]}
     with dj.peers.Peer(
@@ -179,6 +182,7 @@ def connected(stack, address, *, as_peer):
     return client
 
 
+@pytest.mark.slow
 def test_other_programs_cannot_send_to_a_peer():
     """ZeroMQ would buffer a message of any number of frames."""
     given = ALONE | {"addresses": launch._free_addresses(1)}
@@ -192,7 +196,7 @@ def test_other_programs_cannot_send_to_a_peer():
     assert event == zmq.EVENT_DISCONNECTED
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("message", "version"), [([0, 0, 0, 0, "model"], 1), ({"version": 3}, 3)]
 )
@@ -210,6 +214,7 @@ def test_another_version_is_refused_by_name(message, version, caplog):
     assert f"speaks version {version} of the peers' protocol" in warning
 
 
+@pytest.mark.slow
 def test_a_frame_that_is_too_large_ends_its_connection():
     given = ALONE | {"addresses": launch._free_addresses(1)}
     with dj.peers.Peer(jnp.zeros(2), **given) as peer, contextlib.ExitStack() as stack:
@@ -220,6 +225,7 @@ def test_a_frame_that_is_too_large_ends_its_connection():
             client.disable_monitor()
 
 
+@pytest.mark.slow
 def test_the_end_of_an_accepted_connection_is_noticed():
     """ZeroMQ does not say which one has ended."""
     server, client = _sockets.Sockets(0), _sockets.Sockets(1)
@@ -244,6 +250,7 @@ def test_the_end_of_an_accepted_connection_is_noticed():
     assert events[2:] == [_routes.Closed(events[1].connection)]
 
 
+@pytest.mark.slow
 def test_a_slow_name_delays_nobody(monkeypatch):
     """Names are looked up beside the connections, also those with only IPv6."""
     is_over, look_up = threading.Event(), socket.getaddrinfo
@@ -274,6 +281,7 @@ def test_a_slow_name_delays_nobody(monkeypatch):
     is_over.set()
 
 
+@pytest.mark.slow
 def test_an_address_of_another_machine_needs_bind_or_a_key():
     given = ALONE | {"addresses": ["192.0.2.1:7000"]}
     with pytest.raises(zmq.ZMQError, match=r"pass bind='0\.0\.0\.0:7000', or set"):

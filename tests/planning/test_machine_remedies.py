@@ -17,6 +17,8 @@ from decentral_jax.planning import __main__ as planning_command
 from decentral_jax.planning import _reach
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.slow
+
 HOST, OTHER_INTERFACE, ITSELF = "127.0.0.1", "127.0.0.2", "127.0.1.1"
 CONNECT = socket.create_connection
 
@@ -169,7 +171,6 @@ def test_the_remedies_for_wrong_lists_work(ports, monkeypatch):
     assert _reach.own_number([_reach.Machine("b"), _reach.Machine(HOST)]) == 1
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("arguments", "remedy"),
     [
@@ -210,7 +211,6 @@ def on_both(folder, commands, variables=({}, {})):
         return list(pool.map(run, commands, variables))
 
 
-@pytest.mark.slow
 def test_the_hints_of_the_command_work(ports, tmp_path):
     """The machines have one address, so that each must pass --number."""
     (tmp_path / "train.py").write_text(

@@ -43,6 +43,7 @@ def meet(ports, *, absent=(), seconds=20.0, versions=None, machines=None):
         return list(pool.map(one, numbers))
 
 
+@pytest.mark.slow
 def test_machines_find_each_other(ports):
     found = meet(ports)
     assert [(ready, told) for ready, told, _ in found] == [(True, [])] * 3
@@ -57,6 +58,7 @@ def impatient(monkeypatch):
     monkeypatch.setattr(_reach, "PAUSE", 0.05)
 
 
+@pytest.mark.slow
 def test_a_missing_machine_is_named_everywhere(ports, impatient):
     found = meet(ports, absent=[2], seconds=1.0)
     assert [ready for ready, _, _ in found] == [False, False]
@@ -65,12 +67,14 @@ def test_a_missing_machine_is_named_everywhere(ports, impatient):
         assert re.search(f"nobody listens at {HOST}, port {ports[2]}: start", problem)
 
 
+@pytest.mark.slow
 def test_a_silent_program_is_named(ports, impatient):
     with socket.create_server((HOST, ports[2])):
         found = meet(ports, absent=[2], seconds=1.0)
     assert all("accepts connections" in "".join(told) for _, told, _ in found)
 
 
+@pytest.mark.slow
 def test_a_closed_further_port_is_named(ports, impatient, monkeypatch):
     connect = socket.create_connection
 
@@ -86,11 +90,13 @@ def test_a_closed_further_port_is_named(ports, impatient, monkeypatch):
     )
 
 
+@pytest.mark.slow
 def test_differences_are_named(ports, impatient):
     found = meet(ports[:2], seconds=1.0, versions="01")
     assert all("has other versions" in told[0] for _, told, _ in found)
 
 
+@pytest.mark.slow
 def test_other_machines_are_named(ports, impatient):
     other = {0: [f"{HOST}:{port}" for port in ports]}
     found = meet(ports[:2], seconds=1.0, machines=other)
@@ -99,6 +105,7 @@ def test_other_machines_are_named(ports, impatient):
     )
 
 
+@pytest.mark.slow
 def test_wrong_addresses(monkeypatch, impatient, ports):
     known = {"here": HOST, "there": "127.0.1.1", "far": "192.0.2.1"}
 

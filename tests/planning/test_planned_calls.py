@@ -107,6 +107,7 @@ def misses(calls, optimizer, n, different_data):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("n", [2, 3, 6, 8])
 @pytest.mark.parametrize("planned", [None, SGD, ADAM], ids=["none", "sgd", "adam"])
 def test_calls_for_different_data_reach_the_optimum(n, planned):
@@ -142,6 +143,7 @@ def test_the_printed_call_suits_adam_if_the_plan_has_no_optimizer():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("n", [6, 8])
 @pytest.mark.parametrize("optimizer", [SGD, ADAM], ids=["sgd", "adam"])
 def test_calls_for_similar_data_reach_the_optimum_of_similar_data(n, optimizer):
@@ -207,6 +209,7 @@ UNSUITABLE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", UNSUITABLE)
 def test_an_unsuitable_row_is_left_out_with_its_reason(case):
     options, name, words = UNSUITABLE[case]
@@ -223,6 +226,7 @@ def test_an_unsuitable_row_is_left_out_with_its_reason(case):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "optimizer",
     [PLATEAU, optax.polyak_sgd(), optax.contrib.sophia(0.1), SAM],

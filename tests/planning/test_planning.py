@@ -122,7 +122,7 @@ BAD = {
 }
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BAD)
 def test_bad_input(name):
     call, message = BAD[name]
@@ -130,7 +130,7 @@ def test_bad_input(name):
         call()
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("n", range(2, 10))
 def test_everybody_meets_everybody_once(n):
     met = np.zeros((n, n), int)
@@ -141,6 +141,7 @@ def test_everybody_meets_everybody_once(n):
     assert (met[~np.eye(n, dtype=bool)] == 1).all()
 
 
+@pytest.mark.slow
 def test_noise_does_not_make_links_free():
     """The small message takes 1 ms, or longer than all others in one direction."""
     one = np.array([[0, 1e-3], [9e-3, 0]])
@@ -181,6 +182,7 @@ ADVICE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ADVICE)
 def test_advice(name):
     """The algorithm that is recommended by its time fits the network."""
@@ -225,6 +227,7 @@ def test_tpus_hide_exchanges(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("num_steps", "different_data"),
     [(30, False), (10_000, False), (10_000, True)],

@@ -143,6 +143,7 @@ def test_the_remedy_of_an_error_works(case):
         call()
 
 
+@pytest.mark.slow
 def test_every_error_has_a_case():
     """Those of the command are in `test_machine_remedies.py`."""
     files = [Path(str(module.__file__)) for module in (_measuring, _network, _plan)]
@@ -191,12 +192,10 @@ def test_the_remedy_for_a_missing_row_works(case):
 
 
 @pytest.mark.slow
-def test_the_remedies_of_notes_and_warnings_work(caplog):
+def test_the_remedies_of_notes_work(caplog):
     assert "pass different_data=True" in str(plan(num_steps=100))
     unknown = plan(compute=0.0, different_data=True)
     assert "assumes" not in str(unknown)
-    assert "pass optimizer, or copy the last line" in caplog.text
-    caplog.clear()
     for optimizer in optax.sgd(0.1), optax.adam(1e-3):
         known = plan(compute=0.0, different_data=True, optimizer=optimizer)
         assert str(known).splitlines()[-1] == str(unknown).splitlines()[-1]

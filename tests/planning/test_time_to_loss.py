@@ -48,6 +48,7 @@ def test_the_plan_recommends_what_is_soonest(link, soonest, call):
     assert ("one machine" in names) == ("different_data" not in link)
 
 
+@pytest.mark.slow
 def test_the_steps_are_enough_at_the_worth_of_a_run_of_their_length():
     plan = plan_for(100, num_steps=1000)
     steps = {row.name: row.steps for row in plan.to_loss}
@@ -69,11 +70,13 @@ def test_a_run_of_unknown_length_is_long():
         assert one.seconds == pytest.approx(many.seconds / 10**8, rel=5e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"workers": 1}, {"compute": 0.0}], ids=str)
 def test_sites_are_left_out_where_they_make_no_sense(options):
     assert "sites" not in [row.name for row in plan_for(100, **options).to_loss]
 
 
+@pytest.mark.slow
 def test_the_plan_says_why_sites_refuse_a_run():
     assert "compute" in dict(plan_for(100, compute=0.0).left_out)["sites"]
 
@@ -107,6 +110,7 @@ def test_a_network_measured_on_cpus_has_the_hops_of_cpus():
     assert step.exchange == pytest.approx(4.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_steps", [1000, 10_000])
 def test_calls_have_the_steps_of_their_rows_and_lower_ratios_no_more(num_steps):
     plan = plan_for(100, num_steps=num_steps)
@@ -116,6 +120,7 @@ def test_calls_have_the_steps_of_their_rows_and_lower_ratios_no_more(num_steps):
     assert plan.call in [x.call for x in plan.advice]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "is_advised"),
     [
@@ -144,6 +149,7 @@ def test_the_flat_rule_is_advised_where_it_has_won(options, is_advised):
         assert int(steps) == pytest.approx(row.steps, rel=0.01)
 
 
+@pytest.mark.slow
 def test_the_flat_rule_is_not_advised_for_a_job_that_would_send_padding():
     params = jax.ShapeDtypeStruct((128, 256), "float32")  # one tile
     network = dj.planning.Network(1e5, 0.0, 8)

@@ -71,6 +71,7 @@ def test_a_counter_that_all_workers_do_not_advance_is_accepted(name, num_devices
     assert np.isfinite(params).all()
 
 
+@pytest.mark.slow
 def test_an_unused_counter_may_lag():
     """On a ring, every step sends the same messages, regardless of the counter."""
     tx = dj.d_psgd(0.1, RING)
@@ -78,6 +79,7 @@ def test_an_unused_counter_may_lag():
     assert np.isfinite(params).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_devices", LAYOUTS)
 def test_multi_steps_that_skip_one_worker_are_refused(num_devices):
     inner = dj.d_psgd(0.1, RING)
@@ -206,6 +208,7 @@ def missing_workers(x):
     return dj.mix(x, RING, active=active)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fn",
     [
@@ -221,6 +224,7 @@ def test_equal_conditions_run_alike_in_all_layouts(fn):
         np.testing.assert_allclose(found, expected, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_a_mean_over_one_axis_after_the_other_is_equal_on_all_workers():
     hubs = dj.Workers({"hub": 4, "worker": 2})
 
@@ -254,6 +258,7 @@ def several(tx, params, axes_of):
     return step, jax.vmap(tx.init, out_axes=axes)(params)
 
 
+@pytest.mark.slow
 def test_several_models_per_worker():
     """They share the step counter, and so exchange together."""
     workers, tx = workers_on(2), COUNTING["local_sgd"]
@@ -277,6 +282,7 @@ def test_several_models_per_worker():
         run(starts, lambda state: jax.tree.map(lambda _: 0, state))
 
 
+@pytest.mark.slow
 def test_unrelated_counters_may_differ():
     """Communication does not depend on counters such as that of refused gradients."""
     tx = optax.chain(dj.zero_nonfinite_updates(), dj.d_psgd(0.1, ONE_PEER))

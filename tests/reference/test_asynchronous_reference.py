@@ -627,6 +627,7 @@ def test_projections_are_nearest_points(name, x, seed):
     assert moved <= np.linalg.norm(other - x) + 1e-12
 
 
+@pytest.mark.slow
 @given(points, st.sampled_from([0.25, 1, 3]))
 @few
 def test_simplex_by_brute_force(x, total):

@@ -134,6 +134,7 @@ def test_mtgc_is_scaffold_if_only_one_level_averages(hubs, q):
     close(trajectory, local.scaffold(grad_fn, X0, N, 0.2, STEPS, 3))
 
 
+@pytest.mark.slow
 def test_mtgc_corrects_most_of_the_drift():
     """Two hubs of two workers, whose optima differ, as do those of the hubs."""
     optimum = (CURVATURES * MINIMIZERS).sum(0) / CURVATURES.sum(0)
@@ -249,6 +250,7 @@ def test_two_periods_of_slowmo():
     close(trajectory[..., 0], expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"weight_decay": 0.1}])
 def test_diloco_of_one_worker_and_period_1_is_adamw(x64, standard_promotion, options):
     fragments = [[2], [0, 1]]
@@ -332,6 +334,7 @@ def test_push_averages_exactly():
     close(trajectory[-1], v.mean(0))
 
 
+@pytest.mark.slow
 def test_sgp_reaches_the_optimum_that_plain_gossip_misses():
     optimum = (CURVATURES * MINIMIZERS).sum(0) / CURVATURES.sum(0)
     arguments = (lambda t: 2 / (t + 10), 1500)

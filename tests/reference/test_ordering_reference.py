@@ -95,6 +95,7 @@ def test_workers_are_independent(method):
         np.testing.assert_array_equal(orders[:, j], alone[:, 0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 @given(N=SIZES["N"], m=SIZES["m"], d=SIZES["d"], seed=SIZES["seed"])
 @few
@@ -230,6 +231,7 @@ def test_herding_bound_by_hand():
     assert ordering.herding_bound(vectors, [[1, 0, 2], [0, 2, 1]]) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_herding(seed):
     """Bounds for 8 workers of 64 vectors: 15 random, 5 separate, 2 coordinated."""

@@ -161,6 +161,7 @@ LIMITS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("own_weight", [0.4, 0.7])
 @pytest.mark.parametrize("name", ONE_MATRIX_METHODS)
 def test_largest_stable_learning_rate(name, own_weight):

@@ -55,6 +55,7 @@ def constant(step):
     return RATE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_weight_decay_comes_before_momentum(nesterov):
     sgd = optax.sgd(schedule, momentum=MU, nesterov=nesterov)
@@ -128,6 +129,7 @@ def test_power_sgd_steps_by_gradient_plus_momentum():
     assert abs(nesterov - expected).max() > 1e-3
 
 
+@pytest.mark.slow
 def test_accumulated_gradients_are_averaged():
     """PyTorch adds them up: there, the loss is divided by their number."""
     every = 3
@@ -148,6 +150,7 @@ def keep_largest(x, k):
     return kept
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("period", [1, 3])
 def test_the_option_def_is_the_variant_def(period):
     """`-o DEF --coeff C -p PERIOD -m MU -wd DECAY`, with top-k in place of a block."""
@@ -193,6 +196,7 @@ def test_the_option_def_is_the_variant_def(period):
         np.testing.assert_allclose(model, [evaluated] * WORKERS, **CLOSE)
 
 
+@pytest.mark.slow
 def test_blocks_and_shares_round_up():
     """The programs of DEF and ChocoSGD round down, and send at least one entry."""
     x, key = jnp.zeros(1000), jax.random.key(0)
@@ -238,6 +242,7 @@ def test_graphs_of_other_libraries():
     np.testing.assert_array_equal(dj.topology.exponential(12).matrix, received)
 
 
+@pytest.mark.slow
 def test_momentum_multiplies_quasi_global_steps():
     """On one worker, quasi-global momentum 0.9 moves ten times as far in the end."""
     tx = dj.qg_dsgdm(RATE, dj.topology.complete(1), momentum=MU)
@@ -255,6 +260,7 @@ def test_momentum_multiplies_quasi_global_steps():
     np.testing.assert_allclose(found[-1], -RATE / (1 - MU), rtol=0.02)
 
 
+@pytest.mark.slow
 def test_the_outer_gradient_points_from_the_mean_to_the_old_model():
     """As in MaxText and torchft, an outer rate of 1 is the mean of the models."""
 
@@ -276,6 +282,7 @@ def test_the_outer_gradient_points_from_the_mean_to_the_old_model():
     np.testing.assert_allclose(found, expected, **CLOSE)
 
 
+@pytest.mark.slow
 def test_losses_that_maxtext_publishes():
     """The example of its DiLoCo: two workers, exchanged after three steps of four."""
     x = jnp.array([[[0.0, 1.0], [1.0, 0.0]], [[1.0, 0.0], [0.0, 1.0]]])

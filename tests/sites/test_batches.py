@@ -32,7 +32,7 @@ def read_all(site, data, batch_size, seconds=0.0, **options):
     return batches, steps, float(site.finish(params).max())
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 64, 65, 1000])
 def test_each_pass_is_a_permutation_whatever_the_batches(size):
     def sequence(batch_size):
@@ -75,6 +75,7 @@ def test_unequal_sites_read_every_example_once_and_end_together(tmp_path, capsys
     assert "holds 600 examples, 2 of 2 passes" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_steps", "last"), [(None, 21), (4, 4), (210, 210)])
 def test_the_schedule_is_spread_over_the_data(num_steps, last, tmp_path):
     """The last batch is filled up from a further pass."""
@@ -91,6 +92,7 @@ def test_the_schedule_is_spread_over_the_data(num_steps, last, tmp_path):
         assert read_all(late, np.arange(41), 2, epochs=1) == ([], [], 21)
 
 
+@pytest.mark.slow
 def test_without_epochs_the_passes_go_on_until_num_steps(tmp_path):
     with Site(ZEROS, tmp_path, num_steps=9) as site:
         batches, steps, model = read_all(site, np.arange(6), 2)
@@ -98,6 +100,7 @@ def test_without_epochs_the_passes_go_on_until_num_steps(tmp_path):
     np.testing.assert_array_equal(np.sort(np.reshape(batches, (3, 6))), [range(6)] * 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["leave", "finish", "close"])
 def test_the_next_site_reads_just_what_the_model_lacks(end, tmp_path):
     """The first one takes a batch that it does not use. Closing loses unsent steps."""
@@ -115,6 +118,7 @@ def test_the_next_site_reads_just_what_the_model_lacks(end, tmp_path):
     assert end == "close" or len(second) == 22
 
 
+@pytest.mark.slow
 def test_a_newcomer_takes_the_batches_of_a_site_that_has_crashed(tmp_path, monkeypatch):
     monkeypatch.setattr(_claims, "RENEWAL_SECONDS", 0.2)
     monkeypatch.setattr(_claims, "FIRST_SHARE", 1)
@@ -129,6 +133,7 @@ def test_a_newcomer_takes_the_batches_of_a_site_that_has_crashed(tmp_path, monke
     assert model == 10
 
 
+@pytest.mark.slow
 def test_a_damaged_claim_loses_no_example(tmp_path, caplog):
     with Site(ZEROS, tmp_path) as site:
         first = next(site.batches(np.arange(6), 1, epochs=1))
@@ -142,6 +147,7 @@ def test_a_damaged_claim_loses_no_example(tmp_path, caplog):
     assert f"claims/{claims[-1].name} of the run is damaged" in caplog.text
 
 
+@pytest.mark.slow
 def test_sources_and_trees_give_the_same_batches(tmp_path):
     grain = pytest.importorskip("grain")
     tokens, labels = np.arange(24).reshape(8, 3), np.arange(8.0)

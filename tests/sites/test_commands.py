@@ -59,6 +59,7 @@ def set_platforms():
     jax.config.update("jax_platforms", before)
 
 
+@pytest.mark.slow
 def test_a_program_that_exports_keeps_its_platforms(run, tmp_path, set_platforms):
     set_platforms("tpu,cpu")  # JAX has started its CPU already.
     assert command.main([run, "--export", str(tmp_path / "new")]) == 0

@@ -44,6 +44,7 @@ def test_the_tiles_are_those_of_one_job(fragments):
     assert sorted(found) == sorted(expected)
 
 
+@pytest.mark.slow
 def test_a_real_model_has_even_fragments_and_few_more_bytes():
     sizes = Sizes(**default_numbers(REAL_SHAPES)["sizes"])
     flat, blocks = (
@@ -109,6 +110,7 @@ def test_rounds_follow_the_reference(is_merged, monkeypatch):
         assert np.quantile(errors, 0.99) < 3e-3
 
 
+@pytest.mark.slow
 def test_sites_train_one_model_that_readers_replay(tmp_path, capsys):
     target = np.random.default_rng(0).normal(size=(2, 32, 8)).astype("float32")
     start = np.zeros_like(target)
@@ -133,6 +135,7 @@ def test_sites_train_one_model_that_readers_replay(tmp_path, capsys):
     assert "2 fragments" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("period", [None, 1])
 def test_a_run_of_an_earlier_format_forks_into_the_flat_rule(period, tmp_path):
     old, new = tmp_path / "old", tmp_path / "new"

@@ -57,6 +57,7 @@ def train_two(folder, period, tx, *, aligns, steps=40):
 # Optimizers that hold a model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("follows", [False, True])
 @PERIODS
 def test_steps_that_undo_exchanges_are_named(period, follows, tmp_path, caplog):
@@ -65,7 +66,7 @@ def test_steps_that_undo_exchanges_are_named(period, follows, tmp_path, caplog):
     assert [UNDONE in x for x in caplog.messages] == [True] * 2 * (not follows)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tx", "is_held"),
     [
@@ -80,6 +81,7 @@ def test_a_model_in_the_aligned_state_is_named(tx, is_held, tmp_path, caplog):
     assert [HELD in x for x in caplog.messages] == [True] * 2 * is_held
 
 
+@pytest.mark.slow
 def test_the_aligned_state_may_hold_the_exchanged_model(tmp_path, caplog):
     """That is the other way to train with master weights."""
     with Site(START, tmp_path) as site:
@@ -92,7 +94,7 @@ def test_the_aligned_state_may_hold_the_exchanged_model(tmp_path, caplog):
     assert not caplog.messages
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("follows", [False, True])
 def test_a_late_job_with_master_weights_continues_the_run(follows, tmp_path, caplog):
     options = {"num_steps": 24, "outer": "average", "overlap": False, "poll": 0.005}
@@ -114,6 +116,7 @@ def test_a_late_job_with_master_weights_continues_the_run(follows, tmp_path, cap
 # Values, and not objects
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "copy", [jnp.copy, jax.device_get], ids=["on the devices", "on the host"]
 )
@@ -138,6 +141,7 @@ def test_finish_knows_a_copy_of_an_earlier_model(period, copy, tmp_path, caplog)
     assert "these params are of an earlier step" in caplog.text
 
 
+@pytest.mark.slow
 @PERIODS
 def test_finish_takes_new_values_for_no_earlier_model(period, tmp_path, caplog):
     """Of a step without `sync`, only fragments that are still to be sent get a part."""
@@ -172,7 +176,7 @@ def over_two_devices(*spec):
     return jax.NamedSharding(jax.sharding.Mesh(jax.devices()[:2], "x"), jax.P(*spec))
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("trained", ["host", "rows"])
 @pytest.mark.parametrize("given", PLACES)
 def test_the_loop_may_place_the_model_elsewhere(given, trained, tmp_path, caplog):
@@ -225,6 +229,7 @@ def test_the_classes_of_a_model_get_nothing_but_arrays(tmp_path):
 # Lengths of changes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_rate", [1e-3, 1e-7])
 @PERIODS
 def test_a_tiny_model_may_rise_to_a_normal_rate(period, first_rate, tmp_path, caplog):
@@ -267,7 +272,7 @@ def test_sites_that_are_behind_still_outvote_a_harmful_change():
     assert left_out((102, 50.0), (99, 1e-4), (99, 1e-4)) == {"0"}
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["signs", "rounding", "one fragment"])
 def test_sites_with_other_batches_are_no_twins(kind, tmp_path, caplog):
     def train(i):

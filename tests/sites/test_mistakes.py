@@ -29,6 +29,7 @@ def present(folder):
     return np.asarray(dj.sites.load(folder, like=ZEROS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sites", [1, 2, 3])
 @PERIODS
 def test_a_spike_is_left_out_with_any_number_of_sites(sites, period, tmp_path):
@@ -50,6 +51,7 @@ def test_a_spike_is_left_out_with_any_number_of_sites(sites, period, tmp_path):
     assert np.abs(present(tmp_path) - 1).max() < 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "is_named"), [(1, True), (1000, False)])
 @PERIODS
 def test_a_spike_beside_one_other_site_is_named(
@@ -70,6 +72,7 @@ def test_a_spike_beside_one_other_site_is_named(
     assert (f"--at {6 // (period or 1)}." in caplog.text) == is_named
 
 
+@pytest.mark.slow
 @PERIODS
 def test_a_lone_site_may_raise_its_rate_and_is_told(period, tmp_path, caplog):
     with Site(ZEROS + 100, tmp_path, period=period) as site:
@@ -82,6 +85,7 @@ def test_a_lone_site_may_raise_its_rate_and_is_told(period, tmp_path, caplog):
     assert "leaves out" not in caplog.text
 
 
+@pytest.mark.slow
 @PERIODS
 def test_a_model_from_zero_may_end_a_long_warm_up(period, tmp_path):
     with Site(ZEROS, tmp_path, period=period) as site:
@@ -124,7 +128,7 @@ def train_adam(folder, period, *, resets):
         return site.finish(params)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @PERIODS
 def test_a_diverged_optimizer_does_not_use_up_the_run(
     period, tmp_path, standard_promotion
@@ -136,6 +140,7 @@ def test_a_diverged_optimizer_does_not_use_up_the_run(
     np.testing.assert_allclose(train_adam(tmp_path, period, resets=True), 1, atol=0.1)
 
 
+@pytest.mark.slow
 def test_a_site_that_keeps_diverging_ends_with_the_others_model(tmp_path):
     def train(i):
         with Site(ZEROS, tmp_path, period=1, quorum=2) as site:
@@ -147,7 +152,7 @@ def test_a_site_that_keeps_diverging_ends_with_the_others_model(tmp_path):
     assert in_threads(train, 2) == [6, 6]
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @PERIODS
 def test_a_stale_step_is_refused(period, tmp_path):
     options = {"period": period, "num_steps": 1000}
@@ -166,7 +171,7 @@ def test_a_stale_step_is_refused(period, tmp_path):
         assert count_to(6, folder, **options) == 6
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @PERIODS
 def test_a_site_that_forgets_the_common_model_gets_it(period, tmp_path, caplog):
     count_to(10, tmp_path, period=period)
@@ -178,6 +183,7 @@ def test_a_site_that_forgets_the_common_model_gets_it(period, tmp_path, caplog):
         assert value(site.finish(ZEROS)) == 11
 
 
+@pytest.mark.slow
 @PERIODS
 def test_a_site_may_start_from_its_own_copy_of_the_common_model(
     period, tmp_path, caplog
@@ -188,7 +194,7 @@ def test_a_site_may_start_from_its_own_copy_of_the_common_model(
     assert not caplog.text
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("folder", "start", "options", "message"),
     [
@@ -211,7 +217,7 @@ def test_a_site_that_arrives_warns_only_of_an_ended_run(
     assert [message in x for x in caplog.messages] == [True] * bool(message)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @PERIODS
 def test_leave_hands_in_the_steps_that_close_loses(period, tmp_path, caplog):
     options = {"period": period and 100, "overlap": True}
@@ -224,6 +230,7 @@ def test_leave_hands_in_the_steps_that_close_loses(period, tmp_path, caplog):
     assert "up to 1 of its last steps are lost" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", [4, 5])
 @pytest.mark.parametrize("overlap", [False, True])
 @PERIODS
@@ -240,6 +247,7 @@ def test_finish_does_not_mix_in_an_earlier_model(
     assert "these params are of an earlier step" in caplog.text
 
 
+@pytest.mark.slow
 @PERIODS
 def test_leave_gives_up_without_a_quorum(period, tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(_member, "QUORUM_SECONDS", 0.0)
@@ -277,7 +285,7 @@ def test_sites_must_match_in_what_they_state(period, tmp_path):
     assert count_to(4, new, period=period, must_match=stated | {"rate": 0.2}) == 4
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("in_nnx", [False, True])
 def test_an_ordinary_schedule_follows_the_run(in_nnx, tmp_path, standard_promotion):
     sgd = optax.sgd(lambda step: step)

@@ -5,6 +5,7 @@ import time
 import jax
 import numpy as np
 import optax
+import pytest
 
 import decentral_jax as dj
 from decentral_jax.sites._runtime import _leaves
@@ -52,6 +53,7 @@ def test_corrections_leave_arrays_where_they_are():
             np.testing.assert_array_equal(result, expected)
 
 
+@pytest.mark.slow
 @PERIODS
 def test_a_site_keeps_all_state_in_its_memory(period, tmp_path):
     rows, whole = on_mesh(2, jax.P("x")), on_mesh(2, jax.P())

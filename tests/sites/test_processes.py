@@ -15,6 +15,8 @@ import pytest
 import decentral_jax as dj
 from tests.support.pages import marked
 
+pytestmark = pytest.mark.slow
+
 RECIPES = Path(__file__).parents[2] / "docs/recipes"
 LAUNCH = [sys.executable, "-m", "decentral_jax.launch"]
 
@@ -25,7 +27,6 @@ def results(output):
     return [json.loads(x.partition("result")[2]) for x in lines if "result" in x]
 
 
-@pytest.mark.slow
 def test_the_recipe_trains_one_model(tmp_path, monkeypatch):
     monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")  # for the schedule
     words = [*LAUNCH, "--sites", "2", RECIPES / "train_site.py", tmp_path]
@@ -36,7 +37,6 @@ def test_the_recipe_trains_one_model(tmp_path, monkeypatch):
     assert not done.stderr
 
 
-@pytest.mark.slow
 def test_three_sites_go_back_as_the_manual_says(tmp_path, monkeypatch):
     monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")  # for the schedule
     shutil.copy(RECIPES / "train_site.py", tmp_path)
@@ -72,7 +72,6 @@ print("result", len(names))
 """
 
 
-@pytest.mark.slow
 def test_the_launcher_starts_sites_again_and_tells_them_nothing(tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5")
     monkeypatch.delenv("JAX_PLATFORMS")
@@ -121,7 +120,6 @@ print("result", json.dumps([site.name, message, whole[0].tolist(), float(whole[1
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["Auto", "Explicit"])
 def test_a_site_of_two_processes_trains_with_a_site_of_one(kind, tmp_path):
     script = tmp_path / "job.py"
@@ -189,7 +187,6 @@ print("result", json.dumps([error, waits]))
 """
 
 
-@pytest.mark.slow
 def test_a_site_of_two_processes_streams_without_waiting_for_its_devices(tmp_path):
     script = tmp_path / "job.py"
     script.write_text(STREAMING)
@@ -241,7 +238,6 @@ with dj.sites.Site(model, sys.argv[1], **options) as site:
 """
 
 
-@pytest.mark.slow
 def test_a_site_of_two_processes_keeps_loads_and_hands_in(tmp_path, monkeypatch):
     monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")
     script, run = tmp_path / "job.py", tmp_path / "run"

@@ -107,6 +107,7 @@ def test_with_overlap_no_step_waits_for_an_exchange():
     assert world.now < world.steps + PERIOD < started().run().now
 
 
+@pytest.mark.slow
 def test_sites_propose_in_turns():
     """Stores limit the writes to one name."""
     world = started("abcdefgh").run()
@@ -148,7 +149,7 @@ def test_only_a_site_that_dies_costs_the_grace_and_only_once(end, waits):
     assert sum(len(record.missed) for record in records(world)) == waits
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap", [False, True])
 def test_a_round_waits_for_its_quorum(overlap):
     world = started("a", quorum=2, overlap=overlap)
@@ -156,6 +157,7 @@ def test_a_round_waits_for_its_quorum(overlap):
     assert set(contributors(world.run())) == {"ab"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [World, StreamingWorld])
 def test_a_site_says_that_it_waits_for_a_quorum(kind, caplog):
     world = kind(steps=8, quorum=2)
@@ -166,7 +168,7 @@ def test_a_site_says_that_it_waits_for_a_quorum(kind, caplog):
     assert len(waits) == 3  # after the grace, and one and three minutes later
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [World, StreamingWorld])
 @pytest.mark.parametrize("folder", ["rounds", "parts"])
 def test_a_newcomer_gets_past_a_damaged_round_by_asking(kind, folder):
@@ -192,6 +194,7 @@ def test_a_newcomer_gets_past_a_damaged_round_by_asking(kind, folder):
     assert not any(key.startswith("wanted/") for key in world.files)
 
 
+@pytest.mark.slow
 def test_old_changes_and_snapshots_are_deleted():
     world = started(steps=100).run()
     kept = {
@@ -395,6 +398,7 @@ def test_a_fast_site_that_keeps_diverging_takes_no_steps_from_the_others(overlap
 MANY = "abcdefghijklmnopqrstuvwxyz"
 
 
+@pytest.mark.slow
 def test_downloads_stop_growing_and_sites_share_the_merging():
     def downloads(count):
         world = started(MANY[:count], steps=12, parts=count).run()
@@ -406,6 +410,7 @@ def test_downloads_stop_growing_and_sites_share_the_merging():
     assert downloads(20) < 1.05 * downloads(10)
 
 
+@pytest.mark.slow
 def test_the_others_merge_for_a_site_that_has_died():
     world = started(MANY[:9], steps=8, parts=10)
 

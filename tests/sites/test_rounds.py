@@ -39,7 +39,7 @@ def driver():
         yield driver
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 def test_a_round_of_eight_sites_takes_at_most_six_round_trips():
     world = timed.TimedWorld(8, *timed.SMALL).run()
     assert world.costs(8).round_trips <= 6
@@ -54,6 +54,7 @@ def test_the_requests_of_a_site_hardly_grow_with_the_sites(model):
     assert timed.costs(32, model).requests <= 1.5 * timed.costs(8, model).requests
 
 
+@pytest.mark.slow
 def test_sites_that_start_together_meet_in_the_second_round():
     shapes, step_seconds, _ = timed.LARGE
     world = timed.TimedWorld(8, shapes, step_seconds, 30).run()
@@ -62,11 +63,13 @@ def test_sites_that_start_together_meet_in_the_second_round():
     assert len(merged) == world.parts * len(records(world))
 
 
+@pytest.mark.slow
 def test_sites_with_long_steps_ask_rarely():
     world = timed.TimedWorld(2, timed.SMALL[0], 8.0, 30).run()
     assert world.costs(2).requests < 50
 
 
+@pytest.mark.slow
 def test_if_the_proposers_die_the_others_propose(monkeypatch):
     """In that round, the one merger is among them."""
     monkeypatch.setattr(files, "MOST_UNMERGED", 2)
@@ -100,6 +103,7 @@ def end_site(world, letter, at):
     world._jobs[:] = [job for job in world._jobs if job.letter != letter]
 
 
+@pytest.mark.slow
 def test_a_site_that_finishes_during_a_pause_takes_the_steps_of_the_others_along():
     class EarlyEnd(StreamingWorld.kind_of_site):
         def step(self):
@@ -120,6 +124,7 @@ def test_a_site_that_finishes_during_a_pause_takes_the_steps_of_the_others_along
     assert counted >= 0.95 * world.steps_taken["a"]
 
 
+@pytest.mark.slow
 def test_nobody_waits_for_a_far_slower_site_without_overlap():
     world = StreamingWorld(steps=400)
     world.add("f", step_seconds=0.5)
@@ -174,6 +179,7 @@ def test_a_reader_stops_at_its_goal():
     assert follower.position.round == 2 < len(records(world))
 
 
+@pytest.mark.slow
 def test_a_late_request_is_repeated_beside_the_first(driver, monkeypatch):
     monkeypatch.setattr(_traffic, "LATE_SECONDS", 0.05)
     ask(driver, Create("parts/a", b"content"))
@@ -192,6 +198,7 @@ def test_a_late_request_is_repeated_beside_the_first(driver, monkeypatch):
     assert driver.traffic.repeated_requests == 1
 
 
+@pytest.mark.slow
 def test_the_loser_of_a_race_reads_and_does_not_warn(driver, monkeypatch, caplog):
     ask(driver, Create("rounds/0", b"winner"))
     answer = _store._answer
@@ -206,6 +213,7 @@ def test_the_loser_of_a_race_reads_and_does_not_warn(driver, monkeypatch, caplog
     assert not caplog.records
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("period", [None, 1])
 @pytest.mark.parametrize("kind", ["folder", "bucket"])
 def test_a_site_never_writes_into_another_run(kind, period, tmp_path, monkeypatch):
@@ -240,6 +248,7 @@ def test_the_status_has_numbers_for_any_logger(tmp_path):
     assert 0 < status["writes"] < status["requests"]
 
 
+@pytest.mark.slow
 def test_the_cap_counts_untrained_leaves(tmp_path):
     state = ZEROS, np.zeros(10**5, "float32")
     options = {"untrained": (False, True), "bytes_per_hour": 1e6}
@@ -249,6 +258,7 @@ def test_the_cap_counts_untrained_leaves(tmp_path):
         assert site.status[f"sets_pace/{site.name}"] > 3600 * state[1].nbytes / 2 / 1e6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first_step", "is_told"), [(0, True), (5, False)])
 def test_a_site_is_told_if_a_jump_takes_it_past_the_end(
     first_step, is_told, tmp_path, caplog
@@ -271,6 +281,7 @@ def test_a_trouble_is_present_until_cleared_and_warned_of_ever_more_rarely(caplo
     assert troubles.present == []
 
 
+@pytest.mark.slow
 def test_a_change_that_was_sent_ahead_does_not_stand_for_later_steps(tmp_path):
     with dj.sites.Site(ZEROS, tmp_path, poll=0.01) as site:
         params = site.params

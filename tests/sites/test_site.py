@@ -136,6 +136,7 @@ def test_half_of_the_steps_during_an_exchange_is_kept(
     assert_equals_workers(trained_by_sites(tmp_path, overlap=True), train)
 
 
+@pytest.mark.slow
 def test_a_merged_mean_is_rounded_to_bfloat16(tmp_path, small_files, monkeypatch):
     exact = trained_by_sites(tmp_path / "exact", period=STEPS)["kernel"]
     monkeypatch.setattr(_files, "MOST_UNMERGED", N - 1)
@@ -145,6 +146,7 @@ def test_a_merged_mean_is_rounded_to_bfloat16(tmp_path, small_files, monkeypatch
     assert len(list(tmp_path.glob("merged/merged/*/*"))) == 3
 
 
+@pytest.mark.slow
 def test_training_goes_on_while_the_store_is_silent(tmp_path, monkeypatch):
     answer, is_up = _store._answer, threading.Event()
 
@@ -218,6 +220,7 @@ def await_file(folder, pattern):
     raise AssertionError(f"{pattern} does not appear")
 
 
+@pytest.mark.slow
 def test_a_site_that_jumps_to_the_last_step_ends_with_the_others(tmp_path):
     """It has a whole period of further steps, which no other site would read."""
     options = {"period": 1, "overlap": True, "grace": 0.0}
@@ -233,7 +236,7 @@ def test_a_site_that_jumps_to_the_last_step_ends_with_the_others(tmp_path):
         np.testing.assert_array_equal(slow.finish(params), other)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("has_finished", [False, True])
 def test_a_site_slower_than_a_period_is_in_each_round(has_finished, tmp_path):
     options = {"period": 4, "overlap": True, "grace": 90.0, "outer": "average"}
@@ -258,6 +261,7 @@ def test_a_site_slower_than_a_period_is_in_each_round(has_finished, tmp_path):
             assert sorted(x["steps"] for x in record["changes"].values()) == [1, 4]
 
 
+@pytest.mark.slow
 def test_a_diverged_site_drops_its_steps_during_the_exchange(tmp_path):
     with Site(jnp.ones(1), tmp_path, period=2, overlap=True) as site:
         params = site.sync(site.sync(site.params * np.nan))
@@ -265,7 +269,7 @@ def test_a_diverged_site_drops_its_steps_during_the_exchange(tmp_path):
         np.testing.assert_array_equal(site.sync(params), [1])
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [np.nan, np.inf, 1e30, 5.0])
 def test_a_late_site_drops_its_steps_only_if_it_has_diverged(change, tmp_path, caplog):
     """No other site checks a late change. The norm of 1e30 is not finite in float32."""
@@ -337,7 +341,7 @@ def test_rounding_the_common_model_is_not_a_change(dtype, tmp_path):
     np.testing.assert_array_equal(found, [1 + unit])
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("moves", "weights", "mean", "agreement"),
     [
@@ -353,6 +357,7 @@ def test_weights_count_in_the_agreement(moves, weights, mean, agreement, tmp_pat
     np.testing.assert_allclose(found, [mean + momentum], rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_weights_set_the_shares_and_a_diverged_site_is_told(tmp_path, caplog):
     def train(i):
         with Site(jnp.zeros(5), tmp_path, period=1, quorum=3, outer="average") as site:
@@ -363,6 +368,7 @@ def test_weights_set_the_shares_and_a_diverged_site_is_told(tmp_path, caplog):
     assert caplog.text.count("leaves out this site's change, which is not finite") == 1
 
 
+@pytest.mark.slow
 def test_a_run_continues_whatever_the_new_sites_weights(tmp_path):
     with Site(jnp.ones(5), tmp_path, period=2) as first:
         params = first.params
@@ -380,6 +386,7 @@ def test_a_run_continues_whatever_the_new_sites_weights(tmp_path):
         second.sync(final)
 
 
+@pytest.mark.slow
 def test_a_late_site_is_told_and_still_finishes_at_its_step(tmp_path, caplog):
     options = {"period": 4, "grace": 0.0, "outer": "average", "poll": 60.0}
     with Site(jnp.zeros(1), tmp_path, **options) as late:
@@ -391,7 +398,7 @@ def test_a_late_site_is_told_and_still_finishes_at_its_step(tmp_path, caplog):
     assert "round 0 has ended without this site" in caplog.text
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit], ids=str)
 def test_results_keep_sharding_and_dtype(kind, overlap, tmp_path):
@@ -433,6 +440,7 @@ def test_adapters_of_an_nnx_model_and_the_command(tmp_path, capsys):
     assert "holds no run" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_command_follows_a_run_that_has_not_begun(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(command, "POLL", 0.01)
     show, printed = _listing.show, ""
@@ -549,6 +557,7 @@ def test_a_site_reports_the_metrics_as_they_were_passed(tmp_path, capsys, fate):
     assert "2 steps, loss 2.5\n" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_a_weight_may_be_overwritten_later(tmp_path):
     with Site(jnp.zeros(1), tmp_path, period=2) as site:
         weight = np.array(1.0)
@@ -557,6 +566,7 @@ def test_a_weight_may_be_overwritten_later(tmp_path):
         np.testing.assert_array_equal(site.sync(params), [1])
 
 
+@pytest.mark.slow
 def test_a_site_waits_for_a_folder_that_has_vanished(tmp_path, monkeypatch):
     """An unmounted share leaves an empty folder, where the site must not go on."""
     run, away, reasons = tmp_path / "run", tmp_path / "away", []
@@ -578,6 +588,7 @@ def test_a_site_waits_for_a_folder_that_has_vanished(tmp_path, monkeypatch):
         np.testing.assert_array_equal(site.params, [2])
 
 
+@pytest.mark.slow
 def test_an_answer_is_refused_if_the_folder_vanished_meanwhile(tmp_path, monkeypatch):
     """The answer would say that a file is missing, although the run holds it."""
     run = tmp_path / "run"
@@ -607,7 +618,7 @@ def test_a_full_local_disk_is_named(tmp_path, monkeypatch):
         Site(jnp.zeros(1), tmp_path, period=1)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("most_unmerged", [N, N - 1])
 def test_the_plan_has_the_bytes_of_a_round(
     most_unmerged, tmp_path, small_files, monkeypatch
@@ -664,6 +675,7 @@ def test_a_file_beyond_the_limits_is_named_with_its_limit(tmp_path, key, limit):
         Site(params, tmp_path, period=1)
 
 
+@pytest.mark.slow
 def test_every_logger_takes_the_status_of_a_whole_run(tmp_path):
     loggers = dj.metrics.Loggers(
         dj.metrics.CSV(tmp_path / "log.csv"),

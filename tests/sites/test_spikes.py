@@ -25,7 +25,7 @@ def spikes_in(losses):
     return found
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("noise", ["normal", "lognormal"])
 def test_noise_and_one_site_are_no_spike(noise):
     losses = getattr(np.random.default_rng(0), noise)(size=(10_000, 1))

@@ -50,7 +50,7 @@ def run(*words):
     return command.main([*map(str, words)])
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @PERIODS
 def test_a_fork_trains_longer_and_leaves_the_old_run_untouched(period, tmp_path):
     old, new = tmp_path / "old", tmp_path / "new"
@@ -71,6 +71,7 @@ def test_a_fork_trains_longer_and_leaves_the_old_run_untouched(period, tmp_path)
             dj.sites.fork(old, target, **{"num_steps": 8} | options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("period", "words", "new_period"),
     [(2, ["--no-period"], None), (None, ["--period", 2], 2)],
@@ -154,6 +155,7 @@ def test_a_name_ends_with_one_model_whoever_writes_at_the_same_time():
         assert {*world.files} == {key, *(f"{folder}/{x}" for x in digests)}, seed
 
 
+@pytest.mark.slow
 def test_the_models_of_one_site_count_in_the_order_of_its_calls(tmp_path, monkeypatch):
     answer, uploads = _store._answer, []
 
@@ -174,6 +176,7 @@ def test_the_models_of_one_site_count_in_the_order_of_its_calls(tmp_path, monkey
     assert uploads == ["last", "last", "best"]
 
 
+@pytest.mark.slow
 @PERIODS
 def test_sites_keep_a_model_every_so_many_steps(period, tmp_path):
     options = {"period": period, "quorum": 2, "keep_every": 6}
@@ -183,6 +186,7 @@ def test_sites_keep_a_model_every_so_many_steps(period, tmp_path):
     assert 5 <= model.min() <= model.max() == 6
 
 
+@pytest.mark.slow
 def test_a_model_can_be_loaded_as_soon_as_it_is_kept(tmp_path, monkeypatch):
     answer = _store._answer
 
@@ -305,7 +309,7 @@ def test_a_job_follows_a_run_to_its_end_without_writing(period, tmp_path):
     assert contents(tmp_path) == before
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @PERIODS
 def test_untrained_leaves_travel_bit_for_bit(period, tmp_path, monkeypatch):
     monkeypatch.setattr(_pacing, "SNAPSHOT_ROUNDS", 2)
@@ -394,6 +398,7 @@ def test_an_export_can_have_dotted_names_and_an_earlier_model(tmp_path, capsys):
     assert command._parser().parse_args(["run", "--fo"]).follow
 
 
+@pytest.mark.slow
 def test_the_listing_says_when_each_site_was_last_heard(tmp_path, capsys):
     count_to(2, tmp_path, period=2, name="gone")
     with Site(ZEROS, tmp_path, period=2, name="silent") as site:
@@ -448,6 +453,7 @@ def test_versions_are_ordered_by_their_keys():
         assert _kept._best_of(keys) == versions[k - 1]
 
 
+@pytest.mark.slow
 def test_a_fork_begins_from_a_larger_model(tmp_path):
     old, new, mask = tmp_path / "old", tmp_path / "new", {"n": True, "table": False}
     first = {"n": np.zeros((), "int32"), "table": ZEROS}
@@ -464,3 +470,14 @@ def test_a_fork_begins_from_a_larger_model(tmp_path):
         dj.sites.fork(old, tmp_path / "plain", params=first)
     with pytest.raises(TypeError, match="must hold arrays of float32"):
         dj.sites.fork(old, tmp_path / "bad", params={"other": first["n"]})
+
+
+def test_untrained_leaves_come_from_the_foremost_site(tmp_path):
+    def train(i):
+        options = {"untrained": (False, True), "period": 1, "quorum": 2, "step": 4 * i}
+        with Site((ZEROS, np.zeros(1, "float32")), tmp_path, **options) as site:
+            params, state = site.params
+            site.sync((params + 1, state + 1 + i))
+            return value(site.params[1])
+
+    assert in_threads(train, 2) == [2, 2]

@@ -59,6 +59,7 @@ def test_a_url_that_would_be_cut_is_refused(tmp_path, monkeypatch, capsys):
     assert not server.seen
 
 
+@pytest.mark.slow
 def test_escaped_urls_are_runs_of_their_own(monkeypatch):
     names = {"try": "try", "try%231": "try#1", "try%3F1": "try?1", "try%251": "try%1"}
     with s3_server.serving(monkeypatch) as server:
@@ -68,6 +69,7 @@ def test_escaped_urls_are_runs_of_their_own(monkeypatch):
     assert {key.partition("/")[0] for key in server.files} == {*names.values()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "scheme", ["", pytest.param("file://", marks=pytest.mark.quick)]
 )
@@ -125,6 +127,7 @@ def port():
         yield str(reserved.getsockname()[1] - 4)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("bash"), reason="needs bash")
 @pytest.mark.parametrize("is_old", [False, True])
 def test_the_recipes_variables_survive_crlf_and_cdpath(is_old, port, tmp_path):

@@ -37,6 +37,7 @@ def test_a_new_folder_passes_and_is_removed(tmp_path, capsys):
     assert not [*tmp_path.iterdir()]
 
 
+@pytest.mark.slow
 def test_the_numbers_are_the_stores_and_fit_the_plan(server, capsys, monkeypatch):
     monkeypatch.setattr(_probe, "ENOUGH_SECONDS", 0.2)
 
@@ -76,6 +77,7 @@ def test_a_store_that_overwrites_fails(server, capsys):
     assert server.files == RUN
 
 
+@pytest.mark.slow
 def test_a_store_that_looks_before_it_writes_fails(server, capsys):
     def write(key, body, is_conditional):
         if key in server.files:
@@ -98,6 +100,7 @@ def test_a_store_that_damages_files_fails(server, capsys):
     assert "other bytes than were written" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_a_write_that_arrives_late_is_removed(server, monkeypatch):
     monkeypatch.setattr(_store, "FIRST_SILENCE", 0.05)
     delays = [0.7]

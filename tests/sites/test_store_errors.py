@@ -41,6 +41,7 @@ def failing(times, answer):
     return lambda *_: next(answers, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("action", "answer", "message"),
     [
@@ -62,12 +63,14 @@ def test_a_start_stops_at_once_and_names_the_cause(action, answer, message, serv
         run(check_store("site"))
 
 
+@pytest.mark.slow
 def test_a_missing_bucket_is_no_missing_file(server):
     server.instead = lambda *_: error(404, "NoSuchBucket")
     with driving() as run, pytest.raises(OSError, match="bucket does not exist"):
         run(ask(Get("manifest.json", 9)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "answer",
     [
@@ -87,6 +90,7 @@ def test_keys_that_have_worked_are_tried_again(answer, server, caplog):
     assert re.search("the store refuses|keys have expired", caplog.text)
 
 
+@pytest.mark.slow
 def test_a_failed_renewal_of_keys_is_tried_again(server, monkeypatch):
     monkeypatch.setenv("AWS_SESSION_TOKEN", "unused")
     failures = []
@@ -108,6 +112,7 @@ def test_a_failed_renewal_of_keys_is_tried_again(server, monkeypatch):
     assert [*server.files] == ["first", "second"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_", REQUESTS)
 def test_a_token_that_cannot_renew_stops_a_run(request_, server, monkeypatch):
     monkeypatch.setenv("AWS_SESSION_TOKEN", "test")
@@ -118,6 +123,7 @@ def test_a_token_that_cannot_renew_stops_a_run(request_, server, monkeypatch):
             run(ask(request_))
 
 
+@pytest.mark.slow
 def test_an_outage_is_retried_from_the_start_until_patience_ends(server, caplog):
     server.instead = failing(2, error(503, "SlowDown"))
     with driving() as run:
@@ -130,6 +136,7 @@ def test_an_outage_is_retried_from_the_start_until_patience_ends(server, caplog)
     assert "free some space" in second
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_", [Get("k", 2**26), *REQUESTS[1:]])
 def test_a_silent_request_is_sent_again(request_, server, monkeypatch):
     monkeypatch.setattr(_store, "FIRST_SILENCE", 0.05)
@@ -141,6 +148,7 @@ def test_a_silent_request_is_sent_again(request_, server, monkeypatch):
     assert len(server.seen) >= 2
 
 
+@pytest.mark.slow
 def test_a_store_that_is_always_slow_gets_more_time(server, monkeypatch):
     monkeypatch.setattr(_store, "FIRST_SILENCE", 0.02)
     server.files["a/k"] = b"late"
@@ -149,6 +157,7 @@ def test_a_store_that_is_always_slow_gets_more_time(server, monkeypatch):
         assert run(ask(Get("k", 9))) == b"late"
 
 
+@pytest.mark.slow
 def test_a_transfer_gets_time_for_its_bytes(server, monkeypatch):
     content = bytes(int(10 * _attempt.SLOWEST_RATE))
     server.pause_before_body = 0.4
@@ -161,6 +170,7 @@ def test_a_transfer_gets_time_for_its_bytes(server, monkeypatch):
     assert [action for action, _ in server.seen] == ["list", "write", "read"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "value", "message"),
     [
@@ -175,6 +185,7 @@ def test_a_wrong_variable_is_named(name, value, message, server, monkeypatch):
         run(check_store("site"))
 
 
+@pytest.mark.slow
 def test_missing_keys_are_named(server, monkeypatch):
     """The test's server stands for the metadata service."""
     monkeypatch.setenv("AWS_METADATA_ENDPOINT", server.url)
@@ -185,6 +196,7 @@ def test_missing_keys_are_named(server, monkeypatch):
         run(ask(Get("k", 9)), 0)
 
 
+@pytest.mark.slow
 def test_a_bug_is_not_taken_for_an_outage(tmp_path):
     with driving(tmp_path) as run, pytest.raises(TypeError):
         run(ask(Create("k", None)))

@@ -47,6 +47,7 @@ def events(monkeypatch):
     return happened
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "key",
     [
@@ -66,6 +67,7 @@ def test_a_file_is_on_the_disk_before_its_name(key, tmp_path, events):
     assert events == [(file.st_ino, len(b"content")), "link", *flushed]
 
 
+@pytest.mark.slow
 def test_hints_are_not_flushed(tmp_path, events):
     keys = [_files.site_key(0, "a", kind) for kind in ("joins", "leaves", "ready")]
     with driving(tmp_path) as run:
@@ -74,6 +76,7 @@ def test_hints_are_not_flushed(tmp_path, events):
     assert events == ["link"] * 6
 
 
+@pytest.mark.slow
 def test_a_file_that_fails_to_reach_the_disk_gets_no_name(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "fsync", raising(errno.ENOSPC))
     with driving(tmp_path) as run, pytest.raises(OSError, match="the store is full"):
@@ -81,12 +84,14 @@ def test_a_file_that_fails_to_reach_the_disk_gets_no_name(tmp_path, monkeypatch)
     assert not [*tmp_path.iterdir()]
 
 
+@pytest.mark.slow
 def test_a_file_system_without_flushes_works(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "fsync", raising(errno.EINVAL))
     with driving(tmp_path) as run:
         assert run(ask(Create("record", b"x")), 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [errno.EPERM, errno.ENOSYS, errno.EOPNOTSUPP])
 def test_a_mount_without_hard_links_is_named(number, tmp_path, monkeypatch):
     monkeypatch.setattr(os, "link", raising(number))
@@ -95,6 +100,7 @@ def test_a_mount_without_hard_links_is_named(number, tmp_path, monkeypatch):
         run(check_store("site"))
 
 
+@pytest.mark.slow
 def test_a_subfolder_of_another_user_is_named_at_once(tmp_path, monkeypatch):
     with driving(tmp_path) as run:
         run(check_store("site"))
@@ -103,6 +109,7 @@ def test_a_subfolder_of_another_user_is_named_at_once(tmp_path, monkeypatch):
             run(ask(Create(_files.site_key(0, "site", "joins"), b"")))
 
 
+@pytest.mark.slow
 def test_a_folder_may_be_read_only_before_a_sites_first_record(tmp_path, monkeypatch):
     with driving(tmp_path) as run:
         monkeypatch.setattr(os, "mkdir", raising(errno.EROFS))
@@ -127,6 +134,7 @@ def test_a_run_leaves_no_empty_subfolders(tmp_path):
     assert not [x for x in folders if not any(x.iterdir())]
 
 
+@pytest.mark.slow
 def test_subfolders_vanish_without_harm_to_others(tmp_path, caplog):
     def come_and_go(site):
         for k in range(20):

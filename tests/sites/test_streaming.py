@@ -65,6 +65,7 @@ def trained(folder, moves, **options):
     return models[0]
 
 
+@pytest.mark.slow
 def test_sites_follow_the_rule_of_the_transformation(tmp_path, small_files):
     """Reading the news only when a round has ended makes the delay one step."""
     sites, steps = 3, 13
@@ -101,6 +102,7 @@ def test_sites_follow_the_rule_of_the_transformation(tmp_path, small_files):
     assert len([*tmp_path.glob("merged/0000000003/*")]) == 2
 
 
+@pytest.mark.slow
 def test_one_site_loses_nothing_of_its_steps_during_exchanges(tmp_path, small_files):
     found = trained(tmp_path, np.full((1, 300, 1, 1), 0.25, "f"), overlap=True)
     # The levels of the last change are rounded to bfloat16.
@@ -160,6 +162,7 @@ def test_a_run_opens_by_the_numbers_of_its_manifest(outer, tmp_path, small_files
     assert manifest_of(tmp_path / "run")["format"] == 2
 
 
+@pytest.mark.slow
 def test_a_newcomer_starts_from_a_snapshot(tmp_path, small_files, monkeypatch):
     monkeypatch.setattr(_streaming_member, "SNAPSHOT_PERIODS", 1)
     with Site(START, tmp_path) as site:
@@ -173,6 +176,7 @@ def test_a_newcomer_starts_from_a_snapshot(tmp_path, small_files, monkeypatch):
         np.testing.assert_array_equal(site.params, expected)
 
 
+@pytest.mark.slow
 def test_a_diverged_site_continues_from_the_common_model(tmp_path, small_files, caplog):
     moves = np.ones((2, 6, 1, 1), "f")
     moves[1, 2] = np.nan
@@ -181,6 +185,7 @@ def test_a_diverged_site_continues_from_the_common_model(tmp_path, small_files, 
     assert caplog.text.count("change, which is not finite") == 1
 
 
+@pytest.mark.slow
 def test_a_site_trains_on_after_finish(tmp_path, small_files):
     with Site(START, tmp_path, overlap=True) as site:
         params = site.finish(site.sync(site.params + 1))
@@ -190,6 +195,7 @@ def test_a_site_trains_on_after_finish(tmp_path, small_files):
         assert site.step == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", [P("x"), P(None, "x"), P()], ids=str)
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit], ids=str)
 def test_fragments_keep_sharding_and_dtype(kind, spec, tmp_path, small_files):
@@ -248,6 +254,7 @@ def test_only_small_changes_are_read_by_all_sites(size, most_unmerged):
     assert delays == [7, 14]
 
 
+@pytest.mark.slow
 def test_the_fragments_of_a_real_model_are_even_and_hardly_padded():
     sizes = _fragments.Sizes(**_fragments.default_numbers(SHAPES)["sizes"])
     layouts = _fragments.divide(SHAPES, sizes)
@@ -256,6 +263,7 @@ def test_the_fragments_of_a_real_model_are_even_and_hardly_padded():
     assert max(x.size for x in layouts) < 1.02 * size / 6
 
 
+@pytest.mark.slow
 def test_an_ordinary_sync_does_not_wait_for_its_step(
     tmp_path, small_files, monkeypatch
 ):
@@ -276,6 +284,7 @@ def test_an_ordinary_sync_does_not_wait_for_its_step(
     assert sum(waits) < 8
 
 
+@pytest.mark.slow
 def test_users_see_the_pace(tmp_path, small_files, caplog, capsys):
     caplog.set_level(logging.INFO, "decentral_jax.sites")
     trained(tmp_path, normal((2, 10, *SHAPE), seed=1))
@@ -286,6 +295,7 @@ def test_users_see_the_pace(tmp_path, small_files, caplog, capsys):
     assert printed.count("has reached its num_steps") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("merges", [False, True])
 def test_the_plan_has_the_bytes_of_a_period(merges, tmp_path, monkeypatch):
     if merges:
@@ -338,6 +348,7 @@ def test_bad_arguments(options, message, tmp_path):
         Site(START, tmp_path, **options)
 
 
+@pytest.mark.slow
 def test_a_run_with_a_period_keeps_format_1_and_its_fields(tmp_path):
     with contextlib.closing(Site(jnp.zeros(1), tmp_path, period=1)) as site:
         site.finish(site.sync(site.params + 1))

@@ -67,6 +67,7 @@ def test_one_history_whatever_fails():
         check_schedule(seed)
 
 
+@pytest.mark.slow
 def test_a_mean_that_is_merged_again_after_the_clean_up_is_not_applied():
     world = started(steps=30, link=0.0).run()
     number = max(k for k, x in enumerate(records(world)) if len(x.changes) > 2)
@@ -111,6 +112,7 @@ def period(world, letter="a"):
     return statistics.median(x.steps for x in changes_of(world, letter))
 
 
+@pytest.mark.slow
 def test_no_step_waits_and_all_sites_are_in_all_rounds():
     world = started().run()
     # In the first rounds, the sites get to know each other.
@@ -129,6 +131,7 @@ def test_the_period_follows_the_link_and_the_steps():
     assert period(started(steps=400, link=3 * LINK).run()) >= 2 * usual
 
 
+@pytest.mark.slow
 def test_the_period_follows_a_link_that_changes():
     world = started(steps=400, link=0.0)
     jobs = [*world._jobs]
@@ -189,6 +192,7 @@ def test_the_cap_of_one_site_paces_all_and_keeps_the_delay_short():
     assert Report.of(last).delay < last.steps / world.fragments / 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("end", "waits"), [("leaves_at", 0), ("dies_at", 1)])
 def test_a_site_that_dies_is_awaited_once_and_not_for_the_grace(end, waits):
     world = started("ab", steps=40, link=0.0)
@@ -216,12 +220,14 @@ def test_rounds_end_although_restarts_are_more_frequent_than_the_grace():
     assert all(a < b for a, b in zip(counts, counts[3:], strict=False))
 
 
+@pytest.mark.slow
 def test_a_newcomer_is_soon_in_every_round():
     world = started("ab")
     world.add("n", at=40.0, seconds_per_byte=LINK, step_seconds=1.5)
     assert contributors(world.run())[-12:-3] == ["abn"] * 9
 
 
+@pytest.mark.slow
 def test_steps_wait_if_no_round_ends():
     """Otherwise, a missing quorum or an outage would use up the run."""
     world = started("a", steps=400, step_seconds=0.1, link=0.0, quorum=2)
@@ -238,6 +244,7 @@ def test_downloads_do_not_grow_with_the_sites():
     assert downloads(8) < 1.2 * downloads(4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["x.0.cap.60000", "notes.txt", "x.cap"])
 def test_a_notice_of_a_site_that_is_gone_expires(name):
     world = started("a", steps=200, link=0.0)
@@ -250,6 +257,7 @@ def test_a_notice_of_a_site_that_is_gone_expires(name):
     assert f"paces/{name}" not in world.files
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_a_site_that_has_run_out_of_batches_is_not_late(seed):
     world = StreamingWorld(

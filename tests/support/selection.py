@@ -139,8 +139,10 @@ def sample(cases):
         case: {(name, repr(value)) for name, value in case.callspec.params.items()}
         for case in sorted(cases, key=rank)
     }
-    chosen, seen = [], set()
-    for _ in range(count):
+    # The cases of the default run are among them.
+    chosen = one_case(without(cases, "slow") or cases)[:count]
+    seen = set().union(*map(left.pop, chosen))
+    while len(chosen) < count:
         chosen.append(max(left, key=lambda case: len(left[case] - seen)))
         seen.update(left.pop(chosen[-1]))
     return chosen

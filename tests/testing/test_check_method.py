@@ -19,6 +19,7 @@ def check(tx, reference, **options):
     dj.testing.check_method(tx, rule, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_methods_of_the_library_pass(name):
     algorithm = ALGORITHMS[name]
@@ -121,6 +122,7 @@ def test_a_check_that_would_end_before_the_first_exchange_asks_for_steps():
     dj.testing.check_method(tx, local_steps(range(1101, 9999)), 4, steps=1103)
 
 
+@pytest.mark.slow
 def test_bytes_without_a_period_are_those_of_the_compared_steps():
     arguments = after_a_pause(2), local_steps([3, 4]), 4
     with pytest.raises(AssertionError, match="bytes"):

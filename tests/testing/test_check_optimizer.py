@@ -73,6 +73,7 @@ def final_loss(tx):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("compressor", "outer", "diverges"),
     [

@@ -147,6 +147,7 @@ def connected_graphs(draw, max_workers=14):
     return graph
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None, suppress_health_check=SLOW)
 @given(connected_graphs(), st.floats(0.01, 1))
 def test_random_connected_graphs(graph, kappa):

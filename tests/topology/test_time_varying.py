@@ -67,6 +67,7 @@ def test_one_peer_equi_sends_one_message(n, rounds, directed):
         assert one.is_symmetric or directed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("k", range(1, 6))
 def test_base_graph_averages_exactly(k):
     for n in range(1, 41):
@@ -145,6 +146,7 @@ def test_a_schedule_of_push_sum_has_the_gap_of_its_rounds():
         assert schedule.spectral_gap == pytest.approx(push.spectral_gap)
 
 
+@pytest.mark.slow
 def test_the_gap_of_a_schedule_does_not_depend_on_its_length():
     """The product of many rounds is far below the smallest float."""
     rounds = [dj.topology.ring(8), dj.topology.ring(8).lazy(0.9)]

@@ -24,6 +24,7 @@ RATIO = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RATIO)
 def test_fastest_mixing_equals_closed_forms(name):
     topology, smallest, largest = RATIO[name]
@@ -34,6 +35,7 @@ def test_fastest_mixing_equals_closed_forms(name):
     assert set(fastest.graph.edges) == set(topology.graph.edges)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lowest", [-1.0, -0.3, 0.2])
 def test_fastest_mixing_of_an_irregular_graph(lowest):
     graph = T.erdos_renyi(12, 0.4, 3)
@@ -53,6 +55,7 @@ def test_fastest_mixing_of_an_irregular_graph(lowest):
             assert max(values[-2], -values[0]) > fastest.second_eigenvalue - 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lowest", [0.0, 0.5, 0.999, 0.9999, 1 - 1e-9])
 @pytest.mark.parametrize("name", RATIO)
 def test_fastest_mixing_with_small_weights(name, lowest):
@@ -70,6 +73,7 @@ def test_fastest_mixing_refuses_weights_that_round_to_zero():
         T.fastest_mixing(T.star(16), min_eigenvalue=1 - 1e-15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [5, 12, 16, 28])
 def test_fastest_mixing_of_a_path_has_no_negative_weights(n):
     """The best weights are 1/2, which the solver can exceed."""

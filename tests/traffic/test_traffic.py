@@ -211,7 +211,7 @@ CONDITIONS = {
 }
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CONDITIONS)
 def test_periods_of_conditions(name):
     condition, expected = CONDITIONS[name]
@@ -243,7 +243,7 @@ NOT_REPEATING = {
 }
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NOT_REPEATING)
 def test_traffic_that_does_not_repeat_needs_steps(name, monkeypatch):
     monkeypatch.setattr(traffic, "LONGEST", 2**10)
@@ -335,7 +335,7 @@ COMPOSED = {
 }
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMPOSED)
 def test_periods_of_compositions(name, standard_promotion):
     """The search finds counters anywhere in the state."""
@@ -351,6 +351,7 @@ def test_the_period_includes_the_partners_of_messages():
     assert len({costs[t].collectives[0].pairs for t in range(3)}) == 3
 
 
+@pytest.mark.slow
 def test_rare_exchanges_with_random_partners_have_long_periods():
     pairs = dj.topology.random_matching(N, 16)
     tx = dj.diloco(0.1, period=50, topology=pairs)

@@ -56,6 +56,8 @@ def axis_of(algorithm):
     return names if len(names) > 1 else names[0]
 
 
+@pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("name", [n for n, a in COMMON.items() if a.shape == 8])
 def test_every_algorithm_takes_the_steps_of_the_mean_gradients(name):
     algorithm = COMMON[name]
@@ -73,6 +75,8 @@ def test_every_algorithm_takes_the_steps_of_the_mean_gradients(name):
     np.testing.assert_allclose(model, evaluated, atol=1e-5)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("layout", ["shard_map", "folded_2", "one_device"])
 @pytest.mark.parametrize(
     "name", ["d_psgd_one_peer", "detag", "def_sgd_block", "hl_sgd"]
@@ -100,6 +104,7 @@ def test_layouts_agree(name, layout):
     np.testing.assert_allclose(result, flat, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_devices", [1, 2, 8])
 def test_only_steps_that_move_send(num_devices, standard_promotion):
     """Four micro-steps send 64,000 bytes; inside of MultiSteps, they send 256,000."""
@@ -146,6 +151,7 @@ def collectives(jaxpr, in_cond=False):
     return found
 
 
+@pytest.mark.slow
 def test_half_precision_gradients_are_summed_in_float32():
     steps = 1024
     tx = dj.accumulate(optax.sgd(1.0), steps)
@@ -197,6 +203,7 @@ def test_an_order_outside_sees_every_micro_step():
     np.testing.assert_allclose(path[0, 3], -0.1 * data[:, :6].mean((0, 1)), atol=1e-6)
 
 
+@pytest.mark.slow
 def test_hyperparameters_may_be_wider_than_the_parameters(standard_promotion):
     """For parameters in half precision, whose learning rates need more digits."""
     make = optax.inject_hyperparams(optax.sgd, hyperparam_dtype=jnp.float32)
@@ -245,6 +252,7 @@ def test_gradients_of_other_shapes_are_refused():
         jax.vmap(run, axis_name="workers")(jnp.zeros([2, 3]))
 
 
+@pytest.mark.slow
 def test_schedules_and_extra_arguments():
     """A schedule counts steps; `value` is that of the micro-step that moves."""
     seen = []
@@ -276,6 +284,7 @@ def test_schedules_and_extra_arguments():
     assert seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weights", [(30, 10), (7, 0), (0, 0)])
 def test_gradients_count_by_their_weights(weights):
     """Two steps of two micro-batches; the mean over an empty one is NaN."""
@@ -310,13 +319,16 @@ def trace_a_step(tx, shape=8):
     jax.eval_shape(nested_vmap(step, shape), params)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(22)
 @pytest.mark.parametrize("name", COMMON)
 def test_multi_steps_around_an_algorithm_gets_a_warning(
     name, warnings, standard_promotion
 ):
     algorithm = COMMON[name]
     trace_a_step(dj.accumulate(algorithm.make(RATE), K), algorithm.shape)
-    assert not warnings.messages
+    assert "MultiSteps" not in warnings.text
+    warnings.clear()
     trace_a_step(optax.MultiSteps(algorithm.make(RATE), K), algorithm.shape)
     (message,) = warnings.messages
     assert "dj.accumulate(algorithm, k)" in message

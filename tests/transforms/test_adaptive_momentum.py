@@ -9,6 +9,8 @@ import decentral_jax as dj
 from tests.support.compressors import normal
 from tests.support.send_less_runs import ACROSS, ALONG, N, of_one_worker, outputs
 
+pytestmark = pytest.mark.slow
+
 C = dj.compression
 
 MEAN = dj.average_gradients()

@@ -14,6 +14,8 @@ from experiments.quality.advice import WORKERS
 from tests.support import digits
 from tests.support.pages import code_in, marked
 
+pytestmark = pytest.mark.slow
+
 
 def test_the_projection_in_the_reference_accepts_a_pytree():
     (source,) = re.findall(r"An example is\s+`(.*?)`", str(dj.amsgrad.__doc__))
@@ -29,7 +31,6 @@ def clip(params):
     return jax.tree.map(lambda x: jnp.clip(x, -0.2, 0.2), params)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [dj.def_sgd, dj.def_a_sgd])
 def test_a_projection_needs_a_large_detach(algorithm):
     def largest_entry(**options):
@@ -42,7 +43,6 @@ def test_a_projection_needs_a_large_detach(algorithm):
     assert largest_entry(detach=float(advised)) < 0.3
 
 
-@pytest.mark.slow
 def test_the_model_to_evaluate_needs_its_own_projection():
     algorithm = dj.def_sgd(0.15, dj.compression.random_block(16))
     model = digits.train(optax.chain(algorithm, dj.project(clip)))
@@ -50,7 +50,6 @@ def test_the_model_to_evaluate_needs_its_own_projection():
     assert digits.accuracy(clip(model)) > 0.88
 
 
-@pytest.mark.slow
 def test_cd_grab_with_one_example_per_worker():
     row = marked("cd-grab-batch-size")
     option = code_in(row, "odd_batches")

@@ -20,6 +20,7 @@ MEAN = dj.average_gradients()
 close = functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [2, 8])
 def test_agreement_of_noise_and_of_equal_changes(num_workers):
     changes = normal((num_workers, 2, 20_000))
@@ -32,6 +33,7 @@ def test_agreement_of_noise_and_of_equal_changes(num_workers):
     np.testing.assert_array_equal(numbers["residual"], 0)
 
 
+@pytest.mark.slow
 def test_agreement_of_complex_changes():
     tx = dj.measure_agreement(MEAN)
 
@@ -63,6 +65,7 @@ def test_the_agreement_of_a_weighted_mean(wrap):
         np.testing.assert_array_equal(result, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "float16"])
 def test_the_residual_is_what_compression_holds_back(dtype):
     """The squares of these changes exceed the range of float16."""
@@ -114,6 +117,7 @@ def test_a_residual_that_cannot_be_measured_is_reported(caplog):
     assert "dj.diagnostics leaves out" in caplog.text
 
 
+@pytest.mark.slow
 def test_diagnostics_of_an_nnx_optimizer_inside_and_outside_a_step():
     ones = nnx.initializers.ones
     model = nnx.Linear(2, 4, use_bias=False, kernel_init=ones, rngs=nnx.Rngs(0))

@@ -94,6 +94,7 @@ def expected(trace, optimizer, **options):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "trace"),
     [("amsgrad", trace) for trace in TRACES]
@@ -114,6 +115,7 @@ def test_replay_equals_the_master(name, trace, x64, standard_promotion):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("power", [1.0, 0.5])
 def test_staler_gradients_make_smaller_steps(power, x64):
     trace = TRACES["speeds"]
@@ -151,6 +153,7 @@ def test_no_delay_is_the_optimizer_itself_exactly(x64):
     np.testing.assert_array_equal(found, alone)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_4"])
 def test_masters_are_bitwise_equal(layout):
     trace = dj.traces.from_speeds([1, 1, 1, 2, 3, 3, 4, 9], 30, jitter=0.5)
@@ -165,6 +168,7 @@ def test_equal_times_arrive_in_the_order_of_workers():
     np.testing.assert_array_equal(scaled.workers, whole.workers)
 
 
+@pytest.mark.slow
 def test_masters_read_the_loss_of_the_worker_that_arrives(standard_promotion):
     plateau = optax.contrib.reduce_on_plateau(factor=0.5, patience=3)
     trace = dj.traces.round_robin(4, 60)
@@ -184,6 +188,7 @@ def test_masters_read_the_loss_of_the_worker_that_arrives(standard_promotion):
     np.testing.assert_array_equal(masters, masters[0])
 
 
+@pytest.mark.slow
 def test_after_the_last_tick_nothing_changes():
     trace = dj.traces.round_robin(2, 5)
     path, masters, _ = replay(dj.asynchronous(dj.amsgrad(0.1), trace), 2, 9)
@@ -195,6 +200,7 @@ def test_after_the_last_tick_nothing_changes():
     np.testing.assert_array_equal(masters[:, -1], masters[:, 4])
 
 
+@pytest.mark.slow
 def test_unused_gradients_do_not_matter():
     """Gradients that do not arrive may be infinite."""
     trace = dj.traces.round_robin(2, 10)
@@ -214,6 +220,7 @@ def test_unused_gradients_do_not_matter():
     np.testing.assert_allclose(found, -0.3, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_ringleader_over_many_rounds():
     rng = np.random.default_rng(0)
     workers, gradients = rng.integers(0, 3, 200), rng.normal(size=(200, 1))
@@ -230,6 +237,7 @@ def test_ringleader_over_many_rounds():
     np.testing.assert_allclose(np.asarray(steps).cumsum(0), expected[1:], atol=1e-4)
 
 
+@pytest.mark.slow
 def test_many_delays_of_many_steps():
     """The least common multiple of both numbers exceeds int32."""
     tx = dj.delay_gradients(np.arange(99_999) % 50_000)
@@ -253,6 +261,7 @@ def test_a_tick_sends_one_gradient():
     assert rows == {5}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 3, dj.traces.uniform_delay(7, 30).staleness])
 def test_delayed_gradients(delay, x64):
     tx = optax.chain(dj.delay_gradients(delay), dj.amsgrad(0.1))
@@ -270,6 +279,7 @@ def test_delayed_gradients(delay, x64):
     np.testing.assert_allclose(path, reference[1:], rtol=0, atol=1e-10)
 
 
+@pytest.mark.slow
 def test_amsgrad_is_adam_while_second_moments_grow(x64, standard_promotion):
     ours, adam = dj.amsgrad(0.1, eps=0.0), optax.adam(0.1, eps=0.0)
     params = jnp.asarray(START.tolist())
@@ -284,12 +294,14 @@ def test_amsgrad_is_adam_while_second_moments_grow(x64, standard_promotion):
     np.testing.assert_allclose(ends[0], ends[1], rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_amsgrad_without_eps_leaves_entries_without_gradients():
     tx = dj.amsgrad(0.1, eps=0.0)
     updates, _ = tx.update(jnp.array([1.0, 0.0]), tx.init(jnp.zeros(2)))
     np.testing.assert_allclose(updates, [-0.1, 0.0], rtol=1e-4)
 
 
+@pytest.mark.slow
 def test_amsgrad_divides_complex_gradients_by_their_magnitude():
     grads = np.complex64([1j, 3 + 4j, -2 + 1j])
     tx = dj.amsgrad(0.1)
@@ -300,6 +312,7 @@ def test_amsgrad_divides_complex_gradients_by_their_magnitude():
         np.testing.assert_allclose(updates, expected, rtol=1e-4)
 
 
+@pytest.mark.slow
 def test_a_recorded_run_is_replayed(x64):
     """Replaying the trace of real threads gives their parameters, up to rounding."""
     n, ticks = 3, 60
@@ -341,6 +354,7 @@ def test_a_recorded_run_is_replayed(x64):
     np.testing.assert_allclose(found[0], run.params, rtol=0, atol=1e-10)
 
 
+@pytest.mark.slow
 def test_the_model_that_the_masters_optimizer_evaluates():
     inner = optax.chain(optax.sgd(0.5), dj.iterate_averaging(0.05, detach=0.5))
 

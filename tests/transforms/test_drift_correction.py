@@ -9,6 +9,8 @@ import decentral_jax as dj
 from tests.support.compressors import normal
 from tests.support.send_less_runs import N, outputs
 
+pytestmark = pytest.mark.slow
+
 C = dj.compression
 
 close = functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-6)

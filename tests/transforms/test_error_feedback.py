@@ -93,6 +93,7 @@ def train_small(tx, steps=5):
     return train(LAYOUTS["vmap"], tx, steps, params, normal((N, 12), 1), curvature)
 
 
+@pytest.mark.slow
 def test_eval_params():
     block = C.random_block(4)
     params, state, evaluated = train_small(
@@ -137,6 +138,7 @@ class Share(C.Codec):
         return payload
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("detach", [0.3, 1.0])
 def test_iterate_averaging_is_the_mean_of_error_feedback(detach):
     params, state, evaluated = train_small(
@@ -153,6 +155,7 @@ def test_iterate_averaging_is_the_mean_of_error_feedback(detach):
     assert np.abs(mean - average).max() > 0.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("detach", [0.1, 0.03, 0.001])
 def test_small_updates_do_not_vanish(detach):
     """The residual is not a small difference of large numbers."""
@@ -193,6 +196,7 @@ def test_partial_feedback_weighs_what_remained_after_an_exchange(period):
     np.testing.assert_allclose(found, [[1, 1.5]] * 2, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_another_seed_selects_other_entries():
     def sent(seed):
         tx = dj.error_feedback(C.random_block(8), seed=seed)

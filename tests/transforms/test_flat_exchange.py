@@ -58,6 +58,7 @@ def test_equals_the_reference(shapes, n, period, layout, weights, x64):
     np.testing.assert_allclose(found.agreement, agreement, rtol=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [1, 2, 8, 300])
 def test_an_unused_row_decays_as_on_one_machine(width):
     is_used = (np.arange(6) % 2 == 0)[:, None]
@@ -70,6 +71,7 @@ def test_an_unused_row_decays_as_on_one_machine(width):
     np.testing.assert_allclose(final[1::2], 0.99**30 * start.reshape(6, -1)[1::2], 2e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_entries_that_no_worker_changes_keep_their_values(dtype):
     """Among them are pruned weights, a frozen row, and all but one entry of a row."""
@@ -94,6 +96,7 @@ def transformer(width, layers, vocabulary):
     return [jax.ShapeDtypeStruct(shape, "float32") for shape in shapes]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("params", "padding"),
     [(transformer(768, 2, 50_257), 0.01), (transformer(32, 2, 256), 0.7)],
@@ -109,6 +112,7 @@ def test_send_less_meets_its_ratio_but_for_padding(params, padding):
     assert unpadded <= sent.bytes_per_step <= (1 + padding) * unpadded
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tiles", "workers", "factor"), [(1, 8, "8.0"), (9, 32, "3.6"), (4, 8, None)]
 )

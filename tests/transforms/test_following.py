@@ -35,6 +35,7 @@ def step(tx, params, state, grads):
     return optax.apply_updates(params, updates), state
 
 
+@pytest.mark.slow
 def test_master_weights_follow_a_move_and_keep_their_further_digits():
     tx, params = dj.follow_exchanges(MASTER), jnp.ones(2, "bfloat16")
     grads = jnp.full(2, 0.125, "bfloat16")
@@ -46,6 +47,8 @@ def test_master_weights_follow_a_move_and_keep_their_further_digits():
     np.testing.assert_allclose(master, [2.9975, 0.9975], rtol=1e-6)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(25)
 @pytest.mark.parametrize("name", [x for x in OPTIMIZERS if "lookahead" not in x])
 def test_a_state_from_other_parameters_acts_like_a_new_one(name):
     """So a job can join late. Without a move, the wrapper changes nothing."""
@@ -64,6 +67,7 @@ def test_a_state_from_other_parameters_acts_like_a_new_one(name):
     chex.assert_trees_all_close(found, expected, rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_a_schedule_free_optimizer_does_not_return_to_its_first_parameters():
     tx = dj.follow_exchanges(optax.contrib.schedule_free_sgd(0.1))
     params, state = step(tx, jnp.full(2, 5.0), tx.init(jnp.zeros(2)), jnp.ones(2))
@@ -72,6 +76,7 @@ def test_a_schedule_free_optimizer_does_not_return_to_its_first_parameters():
     np.testing.assert_allclose(evaluate(jnp.zeros(1)), 4.9, rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_an_algorithm_names_undoing_steps_once_and_the_remedy_is_silent(name, caplog):
     params = {"w": jnp.ones((64, 32), "bfloat16")}

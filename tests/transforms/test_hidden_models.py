@@ -9,6 +9,8 @@ import pytest
 import decentral_jax as dj
 from tests.support.layouts import named, nested_vmap
 
+pytestmark = pytest.mark.slow
+
 BLOCK, RING = dj.compression.random_block(4), dj.topology.ring(8)
 PROJECT = dj.project(lambda x: jnp.clip(x, -1, 1))
 PROJECTED_SGD = optax.chain(optax.sgd(0.1), PROJECT)

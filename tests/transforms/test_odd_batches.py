@@ -39,6 +39,7 @@ def test_kernel_halving_names_a_batch_size():
     assert_permutations(epoch(order, int(size)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["pair_balance", "d_grab"])
 def test_the_others_name_an_argument(name):
     args = (EXAMPLES, N) if name == "d_grab" else (EXAMPLES,)

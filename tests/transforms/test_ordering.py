@@ -58,6 +58,10 @@ def test_orders_equal_the_server(name, layout, workers, batch, examples, x64):
     assert_orders_equal(name, layout, workers, batch, examples)
 
 
+def test_a_pair_counts_only_with_its_second_example(x64):
+    assert_orders_equal("d_grab, odd", "shard_map", workers=8, batch=1, examples=6)
+
+
 def assert_orders_equal(name, layout, workers, batch, examples):
     make, method = METHODS[name]
     epochs = 4
@@ -68,6 +72,7 @@ def assert_orders_equal(name, layout, workers, batch, examples):
     np.testing.assert_array_equal(found, reference)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "workers", "batch", "examples"),
     [
@@ -99,6 +104,7 @@ def test_kernel_halving_equals_the_reference(layout, workers, batch, examples, x
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", ["grab", "pair_balance", "d_grab", "d_grab, gathered"])
 @pytest.mark.parametrize(("small", "on_cpus"), [(0, 0), (5, 5), (9, 5)])
 def test_large_leaves_are_read_in_place(name, small, on_cpus, monkeypatch, x64):
@@ -149,6 +155,7 @@ def test_orders_are_always_permutations(examples, workers, batch, name):
     np.testing.assert_array_equal(np.sort(found, axis=-1), all_examples)
 
 
+@pytest.mark.slow
 def test_the_stored_sum_begins_with_large_leaves(monkeypatch):
     """What is joined on CPUs does not change the order of its entries."""
     monkeypatch.setattr(balancing, "SMALL", 3)
@@ -167,6 +174,7 @@ def test_the_stored_sum_begins_with_large_leaves(monkeypatch):
     assert state.balance.running.tolist() == [expected]
 
 
+@pytest.mark.slow
 def test_random_orders_differ_between_workers_and_epochs():
     tx = dj.random_reshuffling(20)
     vectors = np.zeros((4, 3, 20, SIZE), np.float32)
@@ -192,6 +200,7 @@ def test_d_grab_passes_on_the_mean_over_workers(name, layout):
         np.testing.assert_allclose(found[key], expected, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["grab", "pair_balance", "random"])
 def test_other_orders_pass_on_each_workers_mean(name):
     tx = dj.random_reshuffling(6) if name == "random" else METHODS[name][0](6, 8)
@@ -225,6 +234,7 @@ def test_d_grab_sends_slices():
     assert not state.balance.pending
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["pair_balance", "d_grab"])
 def test_gradients_of_dense_layers_are_rearranged_once(name):
     """A step needs memory for the gradients and one copy, and little more."""
@@ -260,6 +270,7 @@ def test_all_workers_receive_sketches_or_differences(options, kept):
     assert state.balance.running.shape == (kept,)
 
 
+@pytest.mark.slow
 def test_one_device_balances_gathered_vectors_once():
     """Not once per worker, although each worker's state holds the whole sum."""
     n, vectors = 16, np.ones((16, 2, 1000), np.float32)
@@ -305,6 +316,7 @@ def test_a_sketch_keeps_inner_products_on_average():
         assert 0.7 < found.std() / (1000 * np.sqrt(3 / k)) < 1.4, k
 
 
+@pytest.mark.slow
 def test_sketches_of_a_dense_layers_gradients():
     """All pieces of such a gradient are similar, so their errors must not add up."""
     rng, k = np.random.default_rng(0), 64
@@ -317,6 +329,7 @@ def test_sketches_of_a_dense_layers_gradients():
     assert np.sqrt(np.mean(error**2)) < 1.5 / np.sqrt(k)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["vmap", "shard_map"])
 @pytest.mark.parametrize("name", ["grab", "pair_balance", "d_grab"])
 def test_inf_and_nan_do_not_remain_in_the_sums(name, layout):

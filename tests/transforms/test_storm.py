@@ -40,6 +40,7 @@ def trajectory(tx, a=A, b=B):
     return jax.jit(jax.vmap(worker, axis_name="workers"))(a, b)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "weight",
     [lambda t: 0.25, lambda t: t % 4 == 0],
@@ -60,6 +61,7 @@ def test_with_gradient_tracking_it_is_a_published_method(weight):
     np.testing.assert_allclose(found.transpose(1, 0, 2), expected, atol=1e-13)
 
 
+@pytest.mark.slow
 def test_noise_is_averaged_while_the_parameters_move():
     """An average of the gradients themselves would lag behind."""
     a = np.broadcast_to(np.eye(D), A.shape).astype(np.float32)

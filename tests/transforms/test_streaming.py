@@ -68,6 +68,7 @@ def test_weights_count_and_a_worker_without_weight_may_be_nan(weights, x64):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "dtypes",
     [
@@ -136,7 +137,7 @@ def sources_of_messages(jaxpr, sources):
     return awaited
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tx",
     [

@@ -25,7 +25,7 @@ def updates_of(tx, grads, state=None, **arguments):
     return jnp.stack(updates), state
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [1e-20, 1e-8, 1e-6, 0.2, 0.3, 1.0, 1e9])
 def test_the_scale_of_the_weights_does_not_matter(scale):
     weights = np.array([0.0, 3.0, 1.0, 2.0])
@@ -47,7 +47,7 @@ def test_a_stored_sum_of_weights_less_their_number_continues(weights):
     np.testing.assert_allclose(updates, [-expected], rtol=1e-5)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize(("done", "steps"), [(7, 2), (6, 2), (4, 3), (1, 1), (3, 12)])
 def test_a_sum_continues_with_another_number_of_steps(done, steps):
     def accumulate(steps):
@@ -60,6 +60,7 @@ def test_a_sum_continues_with_another_number_of_steps(done, steps):
     np.testing.assert_allclose(updates, expected, rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("specialize", [False, True])
 def test_flush_takes_a_step_with_an_unfinished_sum(specialize):
     tx, workers = dj.accumulate(dj.all_reduce_sgd(1.0), 3), dj.Workers(2)
@@ -77,6 +78,7 @@ def test_flush_takes_a_step_with_an_unfinished_sum(specialize):
         workers.spmd(lambda s, g: tx.update(g, s, flush=g > 0))(state, jnp.ones(2))
 
 
+@pytest.mark.slow
 def test_the_optimizer_gets_the_weight_of_the_last_batch():
     def update(updates, state, params=None, *, weight=1.0, **_):
         return jnp.float32(weight), state
@@ -86,6 +88,7 @@ def test_the_optimizer_gets_the_weight_of_the_last_batch():
     np.testing.assert_array_equal(updates_of(tx, GRADS[:2])[0], [0, 1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["weight", "worker_weight"])
 def test_nested_sums_count_all_weights(name):
     tx, weights = dj.accumulate(dj.accumulate(optax.sgd(1.0), 2), 2), [9.0, 1, 2, 3]
@@ -98,7 +101,7 @@ def own(update):
     return optax.GradientTransformationExtraArgs(lambda _: (), update)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("wrap", [lambda tx: tx, optax.chain], ids=["alone", "chain"])
 def test_an_optimizer_gets_only_the_weights_that_it_accepts(wrap):
     def last_update(update, **arguments):
@@ -111,6 +114,7 @@ def test_an_optimizer_gets_only_the_weights_that_it_accepts(wrap):
         last_update(lambda u, s, p: (u, s), value=[0, 5])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "hide",
     [
@@ -160,7 +164,7 @@ PLAIN = optax.sgd(1.0)
 EXACT = dj.error_feedback(dj.compression.identity())
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tx",
     [
@@ -182,6 +186,7 @@ def test_models_count_by_the_weights_of_their_workers(tx):
     np.testing.assert_allclose(run(GRADS, 0 * weights), -2 * GRADS.mean(), rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_not_active_has_no_weight():
     def moved(grad, weight, active):
         arguments = {"worker_weight": [weight], "active": [active]}
@@ -214,6 +219,8 @@ def run_all_workers(algorithm, grads, **arguments):
     return nested_vmap(run, algorithm.shape)(*by_worker)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_no_algorithm_ignores_a_weight_silently(name, warnings):
     algorithm, grads = ALGORITHMS[name], np.arange(8.0)

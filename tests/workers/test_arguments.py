@@ -22,6 +22,7 @@ def affine(x, weights, kind="sum", *, offset=0.0):
     return dj.average(y) if kind == "mean" else y
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_devices", [1, 2, 8])
 def test_shared_and_static_arguments(num_devices):
     workers = workers_on(num_devices)
@@ -84,6 +85,7 @@ def test_donation_beside_shared_arguments():
     np.testing.assert_array_equal(y, np.full((N, 3), 2.0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_devices", [1, 8])
 def test_a_shared_step_number_chooses_one_branch(num_devices):
     """A round number that all workers share is no worker's own data."""

@@ -71,6 +71,7 @@ def linen_updates(tx):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_2", "one_device"])
 @pytest.mark.parametrize("make", [nnx_updates, linen_updates])
 def test_gradients_equal_those_of_the_total_batch(make, layout, standard_promotion):

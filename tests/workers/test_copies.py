@@ -33,6 +33,7 @@ def test_a_model_apart_from_its_optimizer_is_reported(warnings):
     assert "model at ['model'] and that of the optimizer at ['optimizer']" in message
 
 
+@pytest.mark.slow
 def test_states_that_belong_together_are_reported(warnings):
     """As in `save(unreplicate(state))` and `replicate(restored)`."""
     workers = dj.Workers(4)
@@ -48,6 +49,7 @@ def test_states_that_belong_together_are_reported(warnings):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(16)
 @pytest.mark.parametrize("name", COMMON)
 def test_training_from_copies_ends_elsewhere_only_if_reported(name, warnings):
     algorithm = ALGORITHMS[name]

@@ -49,6 +49,7 @@ def trajectory(tx, sizes, explicit):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("on_parts", [False, True], ids=["whole", "sharded"])
 @pytest.mark.parametrize("name", [k for k, x in ALGORITHMS.items() if not x.variant])
 def test_explicit_and_auto_axes_give_the_same_trajectory(name, on_parts):
@@ -131,6 +132,7 @@ def test_a_program_for_explicit_axes_trains_evaluates_and_resumes(
         close(fewer.gather(model.table[...])[1], saved)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "exchange",
     [
@@ -151,6 +153,7 @@ def test_functions_accept_split_arrays(exchange):
     jax.tree.map(close, run(True), run(False))
 
 
+@pytest.mark.slow
 def test_injected_hyperparameters_and_states_are_split_like_the_parameters():
     def make(rate, momentum):
         exchange = dj.error_feedback(dj.compression.sign())
@@ -184,6 +187,7 @@ def test_a_function_of_the_parameters_keeps_its_axes():
     close(workers.gather(workers.spmd(step)(params))[0], -0.1 * INITIAL["rows"])
 
 
+@pytest.mark.slow
 def test_under_vmap_an_optimizer_may_read_arrays_that_were_made_under_the_mesh():
     with jax.set_mesh(jax.make_mesh((8,), ("data",))):
         rates = jnp.array([0.5, 0.25])
@@ -201,6 +205,7 @@ def test_a_set_mesh_stays_explicit_only_if_asked():
         assert not dj.Workers(mesh).mesh.explicit_axes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("explicit", [False, True])
 def test_one_model_stays_split_unless_it_is_wanted_whole(explicit):
     workers = dj.Workers(4, inner={"fsdp": 2}, explicit=explicit)

@@ -72,6 +72,8 @@ def after_steps(layout, steps):
     return objects
 
 
+@pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("specialize", [False, True])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_all_changes_stay_in_every_layout(layout, specialize):
@@ -91,6 +93,7 @@ def test_all_changes_stay_in_every_layout(layout, specialize):
     assert_close((model, optimizer), after_steps(layout, 3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_place", [None, True])
 def test_what_a_step_logs_does_not_decide_whether_it_trains(workers, in_place, caplog):
     def step(model, optimizer, x):
@@ -113,6 +116,7 @@ def test_what_a_step_logs_does_not_decide_whether_it_trains(workers, in_place, c
     assert not caplog.messages
 
 
+@pytest.mark.slow
 def test_false_keeps_no_change_and_says_nothing(workers, caplog):
     objects = pair(workers)
     workers.spmd(update, in_place=False)(*objects, X)
@@ -145,6 +149,7 @@ def test_new_metadata_stays(workers):
     assert model.bias.get_metadata("tag") == "new"
 
 
+@pytest.mark.slow
 def test_random_streams_of_a_step_that_returns_its_state_advance(workers):
     def step(model, optimizer, rngs, x):
         update(model, optimizer, x)
@@ -216,6 +221,7 @@ def test_weights_that_are_tied_after_replicate_are_noticed(workers, caplog):
     assert caplog.messages[0].startswith("one Param is both ['net'].layers")
 
 
+@pytest.mark.slow
 def test_variables_that_two_modules_share_are_copied_and_reported(workers, caplog):
     encoder, rngs = linear(), nnx.Rngs(0)
     actor, critic = (nnx.Sequential(encoder, linear()) for _ in range(2))

@@ -60,6 +60,7 @@ def train(tx, axis_name, params, targets):
     return params, dj.eval_params(opt_state, params, axis_name=axis_name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -89,6 +90,7 @@ def test_arrays_are_treated_together_only_if_devices_share_all_or_none(make):
         np.testing.assert_array_equal(copies[::2], copies[1::2])
 
 
+@pytest.mark.slow
 def test_bidirectional_joins_only_arrays_that_are_split_alike():
     workers = dj.Workers(4, inner={"fsdp": 2})
     compressor = dj.compression.bidirectional(dj.compression.sign())
@@ -100,6 +102,7 @@ def test_bidirectional_joins_only_arrays_that_are_split_alike():
         np.testing.assert_array_equal(copies[::2], copies[1::2])
 
 
+@pytest.mark.slow
 def test_an_nnx_optimizer_is_split_by_a_function():
     """As the manual advises for a model without sharding annotations."""
 
@@ -167,6 +170,7 @@ def test_one_norm_of_several_arrays_is_refused(name, standard_promotion):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(17)
 @pytest.mark.parametrize("count", [2, 20])
 @pytest.mark.parametrize("name", [n for n, a in ALGORITHMS.items() if a.shape == 8])
 def test_clipping_is_refused_after_any_algorithm(name, count):
@@ -187,6 +191,7 @@ def test_clipping_is_refused_after_any_algorithm(name, count):
         trace(optax.clip_by_global_norm(1.0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "shape"),
     [
@@ -205,6 +210,7 @@ def test_optimizers_that_treat_large_arrays_otherwise(optimizer, shape):
     assert (np.asarray(updates) < 0).all()
 
 
+@pytest.mark.slow
 def test_a_worker_refuses_a_non_finite_gradient_on_all_of_its_devices():
     """Also if only one device holds the entry that is not finite."""
     workers = dj.Workers(4, inner={"fsdp": 2})
@@ -235,6 +241,7 @@ def test_a_worker_refuses_a_non_finite_gradient_on_all_of_its_devices():
         update(dj.d_psgd(optax.apply_if_finite(optax.sgd(0.1), 5), RING), bad=2)
 
 
+@pytest.mark.slow
 def test_fewer_rows_than_fragments():
     specs = P(None, "fsdp")
     diloco = dj.diloco(0.1, period=4, fragments=4)
@@ -268,6 +275,7 @@ def test_a_worker_knows_its_number_on_each_of_its_devices():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(
     "name", [k for k, a in ALGORITHMS.items() if not (a.variant or a.joins_leaves)]
 )
@@ -349,6 +357,7 @@ BLOCKS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", BLOCKS)
 def test_training_equals_that_of_whole_workers(shape, standard_promotion):
     number, inner, specs, batches = BLOCKS[shape]
@@ -405,6 +414,7 @@ def test_states_outside_of_sharded_are_split_like_the_parameters():
             assert x.sharding == params[name].sharding
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("devices", "size"), [(1, 1), (4, 1), (2, 2)])
 def test_axes_of_size_one_do_not_compile_a_step_twice(devices, size):
     workers = dj.Workers(4, jax.devices()[:devices], inner={"fsdp": size})
@@ -413,6 +423,7 @@ def test_axes_of_size_one_do_not_compile_a_step_twice(devices, size):
     assert step._cache_size() == 1
 
 
+@pytest.mark.slow
 def test_static_arguments_may_be_anything():
     def step(x, mode):
         return dj.average(x) if mode == "mean" else mode(x)
@@ -431,6 +442,7 @@ def test_a_result_is_not_split_like_a_shared_argument():
     assert step(workers.replicate(jnp.ones([])), table).sharding == workers.sharding
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 def test_workers_of_a_mesh(kind):
     """The worker axis may be any axis of the user's mesh."""
@@ -461,6 +473,7 @@ def test_workers_of_a_mesh(kind):
     assert step._cache_size() <= 2
 
 
+@pytest.mark.slow
 def test_training_on_the_mesh_that_make_mesh_returns():
     mesh = jax.make_mesh((2, 4), ("workers", "fsdp"))
     workers, specs = dj.Workers(mesh), {"first": P("fsdp"), "last": P("fsdp")}
@@ -546,6 +559,7 @@ def test_a_mesh_of_one_device():
     np.testing.assert_array_equal(workers.spmd(dj.average)(x), x)
 
 
+@pytest.mark.slow
 def test_specialized_programs_have_no_conditionals():
     one_peer = dj.topology.one_peer_exponential(4)
     tx = dj.sharded(dj.d_psgd(optax.sgd(0.1, momentum=0.9), one_peer), FSDP)

@@ -10,6 +10,8 @@ from jax.sharding import PartitionSpec
 
 import decentral_jax as dj
 
+pytestmark = pytest.mark.slow
+
 HUBS = {"hub": 2, "worker": 2}
 # An all-reduce in a branch and in every step, a weighted one, and a reduce-scatter.
 CASES = {

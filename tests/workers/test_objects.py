@@ -86,7 +86,7 @@ def assert_same(found, expected):
     np.testing.assert_array_equal(jax.tree.leaves(found), jax.tree.leaves(expected))
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_each_change_between_calls_is_seen(workers, change):
     step, model = workers.spmd(lambda model: model), Model()

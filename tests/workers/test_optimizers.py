@@ -74,6 +74,7 @@ def expected(state):
     return arrays(objects), losses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("step", "num_devices", "options"),
     [
@@ -99,6 +100,7 @@ def test_updates_in_place_stay(state, expected, step, num_devices, options):
     assert step._cache_size() <= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("specialize", [False, True])
 def test_donated_objects_keep_frozen_parameters(specialize):
     """Their old arrays are gone, also where a step changes nothing."""
@@ -131,6 +133,7 @@ def test_updates_in_place_keep_inner_shardings(state, expected):
         np.testing.assert_allclose(x, y, rtol=1e-5, atol=1e-7)
 
 
+@pytest.mark.slow
 def test_nested_and_shared_arguments(state, expected):
     """The objects lie in another argument, beside a shared one, under a `jax.jit`."""
 
@@ -197,6 +200,7 @@ def unused_copy(model, optimizer, batch):
     return both(*nnx.clone((model, optimizer)), batch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "step",
     [
@@ -259,6 +263,7 @@ def is_written_back(returning, inner, donated=(), wrap=lambda fn: fn):
     return has_moved
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrap", [lambda fn: fn, nnx.jit], ids=["plain", "jitted"])
 @pytest.mark.parametrize("name", PLAIN)
 def test_a_state_of_plain_arrays_can_be_rejected(
@@ -280,10 +285,12 @@ def test_logs_of_plain_arrays_leave_a_step_in_place(name, inner, standard_promot
     assert is_written_back(LOGS[name], inner)
 
 
+@pytest.mark.slow
 def test_donated_objects_get_the_arrays_that_a_step_returns(standard_promotion):
     assert is_written_back(PLAIN["pure state"], STATEFUL, donated=(0, 1))
 
 
+@pytest.mark.slow
 def test_random_streams_are_no_optimizers(state):
     """They answer to all names, also "opt_state". Each step may get new ones."""
 
@@ -300,6 +307,7 @@ def with_metrics(model, optimizer, batch, metrics):
     return model, optimizer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "stays"),
     [
@@ -325,6 +333,7 @@ def test_metrics_stay(state, change, stays, standard_promotion):
     np.testing.assert_array_equal(metrics.loss.count, [stays] * N)
 
 
+@pytest.mark.slow
 def test_lost_statistics_are_reported(state, caplog):
     def evaluate(norm, batch):
         return norm(batch)

@@ -26,6 +26,7 @@ def total(scale, batch, factor):
     return scale * batch["x"].sum(0) * factor
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_devices", [1, 2, 4])
 @pytest.mark.parametrize("specialize", [False, True])
 def test_batches_are_divided_in_order(num_devices, specialize):
@@ -43,6 +44,7 @@ def test_batches_are_divided_in_order(num_devices, specialize):
     np.testing.assert_allclose(jax.jit(step)(scale, {"x": X}, 2.0), expected)
 
 
+@pytest.mark.slow
 def test_nested_axes_and_costs():
     workers = dj.Workers({"hub": 2, "worker": 2})
 
@@ -96,6 +98,7 @@ class Model(nnx.Module):
         return self.dropout(self.norm(self.linear(x)))
 
 
+@pytest.mark.slow
 def test_an_ordinary_nnx_program():
     """Its step, its evaluation, and its files stay as they are."""
 
@@ -176,6 +179,7 @@ class Statistics(TrainState):
     batch_stats: dict
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_devices", [1, 4])
 def test_an_ordinary_linen_program(num_devices):
     workers = workers_on(num_devices)
@@ -216,6 +220,7 @@ class TrainingState(typing.NamedTuple):
     key: typing.Any
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "workers",
     [dj.Workers(N, axis_name="batch"), dj.Workers({"hub": 2, "worker": 2})],

@@ -123,6 +123,7 @@ def test_workers_on_arranged_devices(grid):
     np.testing.assert_allclose(workers.gather(mixed), ring.matrix @ x, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_folded_workers_on_arranged_devices(grid):
     """The messages are those between devices: 16 workers on a ring of 8 devices."""
     ring = dj.topology.ring(16)

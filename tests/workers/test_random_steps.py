@@ -239,6 +239,7 @@ def differences(found, expected):
     return {name for name in expected if not are_equal(found[name], expected[name])}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed",
     [

@@ -272,7 +272,7 @@ def _():
     assert step(next(iter(dj.data.Loader(np.ones(8), four(), 2)))).shape == (4, 2)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("words", CASES)
 def test_remedies_work(words):
     case = CASES[words]()

@@ -35,6 +35,7 @@ def conditionals(lowered):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("name", "num_devices"),
     [
@@ -109,6 +110,7 @@ def start(workers, tx):
     return workers.shard(own), state[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [5, 16])
 def test_scans_of_any_length(length):
     # Runs of equal steps become one loop: 16 steps have four bodies, not 16.
@@ -152,6 +154,7 @@ def test_scan_with_too_many_bodies_keeps_its_conditionals():
     assert programs(step) == [0]
 
 
+@pytest.mark.slow
 def test_no_conditional_is_left(standard_promotion):
     workers, tx = workers_on(8), dj.d_psgd(optax.adam(0.1), ONE_PEER)
     state = start(workers, tx)
@@ -173,6 +176,7 @@ def test_no_conditional_is_left(standard_promotion):
     assert step.lower(shapes).as_text() == general.lower(shapes).as_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_devices", [8, 1])
 def test_the_host_reads_a_counter_once(num_devices, monkeypatch):
     read = []
@@ -197,6 +201,7 @@ def test_the_host_reads_a_counter_once(num_devices, monkeypatch):
     assert len(read) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seen", [False, True])
 def test_a_function_without_branches_does_not_hide_the_counters(seen):
     """Such as one that clips the parameters in the middle of training."""
@@ -224,6 +229,7 @@ def test_the_users_transfer_guard_does_not_concern_the_host():
     assert programs(step) == [2]
 
 
+@pytest.mark.slow
 def test_alternating_and_restored_states():
     tx, workers = dj.local_sgd(0.1, period=4), workers_on(8)
     one = sgd_steps(tx)
@@ -245,6 +251,7 @@ def test_alternating_and_restored_states():
         np.testing.assert_allclose(restored[0], expected_restored[0], rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_devices", [8, 1])
 def test_skipped_steps_keep_their_conditionals(num_devices):
     """A counter that depends on data cannot be predicted."""
@@ -266,6 +273,7 @@ def test_skipped_steps_keep_their_conditionals(num_devices):
     assert programs(step) == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("specialize", [False, True])
 def test_static_arguments_that_are_equal_but_not_the_same(specialize):
     """1 == True, but a function may tell them apart."""
@@ -309,6 +317,7 @@ def test_counters_that_differ_between_workers():
     assert programs(step) == [0]
 
 
+@pytest.mark.slow
 def test_more_programs_than_allowed(monkeypatch):
     monkeypatch.setattr(_specialize, "MOST_PROGRAMS", 2)
     workers, tx = workers_on(8), dj.d_psgd(0.1, ONE_PEER)
@@ -321,6 +330,7 @@ def test_more_programs_than_allowed(monkeypatch):
     assert programs(step) == [2]
 
 
+@pytest.mark.slow
 def test_shared_counters_and_static_arguments():
     workers = workers_on(8)
     x = np.arange(N, dtype=np.float32)
@@ -343,6 +353,7 @@ def test_shared_counters_and_static_arguments():
     assert programs(step) == [3] * 4
 
 
+@pytest.mark.slow
 def test_inside_other_transformations():
     workers, tx = workers_on(8), dj.local_sgd(0.1, period=2)
     state = start(workers, tx)

@@ -70,6 +70,7 @@ def shards(state):
     return state["params"].addressable_shards
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_devices", [8, 4, 1])
 def test_no_recompilation(num_devices):
     """Neither new values nor results as arguments cause recompilation."""
@@ -187,6 +188,7 @@ def test_under_the_callers_own_mesh(sizes, kind, num_devices):
     np.testing.assert_array_equal(workers.gather(mean), np.full(8, 3.5))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_devices", [8, 2, 1])
 def test_usual_calls_compile_once(num_devices):
     """As in the docs, with new objects of the same structure in each evaluation."""
@@ -271,6 +273,7 @@ def test_each_call_of_spmd_reads_outer_objects_again(kind, monkeypatch):
     assert workers.spmd(step)(x)[0] == 3
 
 
+@pytest.mark.slow
 def test_what_a_function_reads_is_freed():
     """An evaluation in each epoch must not keep the models of all epochs."""
     workers, models = workers_on(1, 2), []
@@ -286,6 +289,7 @@ def test_what_a_function_reads_is_freed():
     assert [found() is None for found in models] == [True, True, False]
 
 
+@pytest.mark.slow
 def test_a_loop_need_not_wait_for_its_steps():
     """Old versions of JAX abort the process if many calls are queued on CPU devices."""
     workers = workers_on(8)

@@ -56,6 +56,8 @@ def assert_warned(caplog, place="params"):
     caplog.clear()
 
 
+@pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(
     "name",
     [
@@ -84,6 +86,7 @@ def test_models_come_together_unless_a_warning_says_otherwise(name, caplog):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_a_run_that_starts_alike_may_resume_in_any_step(name, caplog):
     """After local steps, the models differ, as they should."""
@@ -146,6 +149,7 @@ def test_only_the_arrays_of_the_algorithm_count(caplog):
     assert_warned(caplog, "params['common'][7] and 1 other array")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -163,6 +167,7 @@ def test_only_the_axis_of_the_algorithm_counts(make, caplog):
     assert_warned(caplog)
 
 
+@pytest.mark.slow
 def test_nnx_step_is_traced_once_and_warns_once(caplog):
     traces = []
 
@@ -184,6 +189,7 @@ def test_nnx_step_is_traced_once_and_warns_once(caplog):
     assert_warned(caplog, "model.bias.value")
 
 
+@pytest.mark.slow
 def test_copies_of_one_process_are_not_read(monkeypatch, caplog):
     monkeypatch.delattr(_starts, "_summary")
     workers = on_one_device()

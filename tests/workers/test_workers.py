@@ -83,6 +83,7 @@ def test_replicate_from_other_devices(num_devices):
     np.testing.assert_array_equal(workers.shard(others), np.full(8, 3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_devices", [8, 2, 1])
 def test_shard_and_gather_are_inverse(num_devices):
     workers = workers_on(num_devices)
@@ -121,6 +122,7 @@ def test_callers_may_overwrite_their_arrays(num_devices):
         np.testing.assert_array_equal(workers.gather(x), 0)
 
 
+@pytest.mark.slow
 def test_keys_give_the_same_draws_everywhere():
     def draw(key, count):
         key = jax.random.fold_in(key, count)
@@ -176,6 +178,7 @@ def test_named_axes(sizes, num_devices, spec):
         np.testing.assert_array_equal(got[name], np.indices(shape)[axis])
 
 
+@pytest.mark.slow
 def test_a_mesh_axis_inside_a_vmap_axis():
     """Means and single axes work; joint mixing needs consecutive worker indices."""
     workers = workers_on(4, {"hub": 6, "worker": 2})

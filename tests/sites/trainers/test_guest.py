@@ -77,6 +77,7 @@ def test_a_state_has_the_common_model_between_steps_until_the_run_ends(kind, tmp
     assert seen[4:] == [(15, 5, True)] * 3
 
 
+@pytest.mark.slow
 def test_a_streaming_guest_renews_the_common_model_once_per_period(tmp_path):
     guest, seen = Guest(tmp_path, num_steps=6, overlap=False, poll=0.02), []
     state = {"params": jnp.zeros((8, 32)), "opt_state": None, "step": 0}
@@ -107,6 +108,7 @@ def test_a_late_job_continues_the_run_and_its_schedule(tmp_path, caplog):
     assert [step for step, _ in dj.sites.follow(tmp_path, like=like)] == [5]
 
 
+@pytest.mark.slow
 def test_a_diverged_job_gets_a_new_optimizer_at_the_runs_step(tmp_path):
     with Guest(tmp_path, num_steps=4, init=TX.init, **OPTIONS) as guest:
         state = new_state()
@@ -117,6 +119,7 @@ def test_a_diverged_job_gets_a_new_optimizer_at_the_runs_step(tmp_path):
         assert not guest.has_diverged
 
 
+@pytest.mark.slow
 def test_a_job_that_keeps_diverging_takes_back_its_steps(tmp_path, monkeypatch):
     monkeypatch.setattr(_mistakes, "check_progress", lambda _: None)
     with Guest(tmp_path, num_steps=9, **OPTIONS) as guest:
@@ -126,6 +129,7 @@ def test_a_job_that_keeps_diverging_takes_back_its_steps(tmp_path, monkeypatch):
         assert guest.step == state.step == 0
 
 
+@pytest.mark.slow
 def test_several_steps_or_none_between_two_hooks(tmp_path):
     guest = Guest(tmp_path, num_steps=9, **OPTIONS)
     state = guest.after_step(guest.before_step(new_state()), steps=0)
@@ -143,7 +147,7 @@ def test_an_evaluation_may_donate_the_common_model(tmp_path):
         assert train(guest, state._replace(params=equal), 1).params == 0
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("inject", [lambda f: f, optax.inject_hyperparams])
 @pytest.mark.parametrize("in_nnx", [False, True])
 def test_schedules_jump_and_adam_does_not(inject, in_nnx, standard_promotion):
