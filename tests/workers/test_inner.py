@@ -581,21 +581,3 @@ def test_specialized_programs_have_no_conditionals():
     for _ in range(5):
         found, expected = special(*found, batch), general(*expected, batch)
         jax.tree.map(close, workers.gather(found), workers.gather(expected))
-
-
-def traced_on_parts(optimizer, **extra_args):
-    """Traces a step in which one array is split, and the other is not."""
-    tx = dj.sharded(optimizer, [P("fsdp"), P()])
-    dj.communication_cost(
-        lambda x: tx.update(x, tx.init(x), x, **extra_args),
-        [jax.ShapeDtypeStruct((24, 8), "f4")] * 2,
-        axis_sizes={"workers": 8},
-        inner={"fsdp": 2},
-    )
-
-
-SCALES = {
-    "stacked": lambda u: jnp.linalg.norm(jnp.stack([jnp.linalg.norm(x) for x in u])),
-    "flat": lambda u: jnp.linalg.norm(jnp.concatenate(u)),
-    "finite": lambda u: jnp.where(jnp.isfinite(u[0]).all() & (u[1] < 9).all(), 1.0, 0),
-}
