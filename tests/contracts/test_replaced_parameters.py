@@ -41,14 +41,19 @@ MIDDLE = 16
 
 
 def cases(*quick):
-    """All algorithms in both dtypes. A sample has the named ones in float32."""
-    return [
-        pytest.param(
-            name, dtype, marks=[pytest.mark.quick] * (name in quick and not narrow)
-        )
-        for name in ALGORITHMS
-        for narrow, dtype in enumerate(["float32", "bfloat16"])
-    ]
+    """All algorithms in both dtypes, of which each has one outside of the sweeps.
+
+    Several tests share these cases, because they share the compiled runs.
+    """
+    found = []
+    for number, (name, algorithm) in enumerate(ALGORITHMS.items()):
+        for turn, dtype in enumerate(["float32", "bfloat16"]):
+            is_repeated = algorithm.variant or number % 2 != turn
+            marks = [pytest.mark.sweep] * is_repeated
+            if name in quick and dtype == "float32":
+                marks = [pytest.mark.quick]
+            found.append(pytest.param(name, dtype, marks=marks))
+    return found
 
 
 def assert_init_takes_only_shapes(run):
