@@ -13,8 +13,6 @@ from decentral_jax.checkpoints import Checkpoints, _other_workers
 from decentral_jax.checkpoints._arrays import SavedArrays
 from tests.support.checkpoint_states import assert_equal, example_state
 
-pytestmark = pytest.mark.slow
-
 
 def hidden(trace_workers):
     """An optimizer whose state holds the evaluation model."""
@@ -22,6 +20,7 @@ def hidden(trace_workers):
     return dj.asynchronous(optax.sgd(0.1), trace)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("numbers", [(8, 4), (4, 8), (8, 1)])
 @pytest.mark.parametrize("name", ["momentum", "dsgt", "hidden"])
 def test_another_number_of_workers(tmp_path, caplog, numbers, name):
@@ -50,6 +49,7 @@ def test_another_number_of_workers(tmp_path, caplog, numbers, name):
     assert_equal(found.opt_state, after.spmd(tx.init)(found.params))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("injected", [False, True])
 def test_schedules_continue_with_other_workers(tmp_path, injected):
     make = optax.inject_hyperparams(optax.sgd) if injected else optax.sgd
@@ -90,6 +90,7 @@ STOPPING = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STOPPING)
 def test_no_algorithm_begins_its_schedule_again(tmp_path, name):
     """The rate is 0 from step 8 on, and the number of workers changes in step 24."""
@@ -117,6 +118,7 @@ def test_no_algorithm_begins_its_schedule_again(tmp_path, name):
     np.testing.assert_allclose(state[0], saved[:4], rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -151,6 +153,7 @@ def test_schedules_count_iterations_if_phases_become_longer(tmp_path, make):
     np.testing.assert_allclose(list(used.values()), list(used), rtol=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "count"),
     [
@@ -181,6 +184,7 @@ def test_counters_of_schedules_continue(tmp_path, make, count):
     np.testing.assert_array_equal(count(found.opt_state), [90] * 4)
 
 
+@pytest.mark.slow
 def test_old_workers_are_read_in_parts(tmp_path, monkeypatch):
     """All of them together may be larger than a device: only parameters are needed."""
     monkeypatch.setattr(_other_workers, "PART_BYTES", 100)
@@ -211,6 +215,7 @@ def test_old_workers_are_read_in_parts(tmp_path, monkeypatch):
     assert max(read) == 8 * 3
 
 
+@pytest.mark.slow
 def test_axes_in_another_order(tmp_path):
     """The order of equal axes decides which worker is which."""
     sizes = {"x": 2, "y": 2}
@@ -227,6 +232,7 @@ def test_axes_in_another_order(tmp_path):
     np.testing.assert_array_equal(found.params, np.full((2, 2), 1.5))
 
 
+@pytest.mark.slow
 def test_levels_and_other_levels(tmp_path):
     """Named axes; different axes count as another number of workers."""
     hubs, flat = dj.Workers({"hub": 2, "worker": 2}), dj.Workers(4)
@@ -244,6 +250,7 @@ def test_levels_and_other_levels(tmp_path):
     np.testing.assert_array_equal(found.params, np.tile([4.5, 5.5, 6.5], (4, 1)))
 
 
+@pytest.mark.slow
 def test_an_injected_rate_that_has_no_effect_is_reported(tmp_path, caplog):
     """The state holds the rate, unless it is a schedule."""
     workers, params = dj.Workers(2), jnp.ones(3)
