@@ -49,6 +49,10 @@ STEP_SECONDS = 0.05
 BYTES_PER_HOUR = 5e6
 OUTAGE = 2 * GRACE  # seconds of a failure
 LONGEST_WAIT = 240.0  # seconds without progress, after which a run hangs
+# Rounds after the last failure. On a busy machine, a restarted site takes hundreds of
+# steps while its first exchange compiles, and the model then overshoots. Exchanges undo
+# that, and steps do not.
+RECOVERY_ROUNDS = 20
 NO_END = 2**30  # the last step of a run while failures are still to come
 
 # Sites are forked from a process that has imported JAX, which saves most of the time.
@@ -238,9 +242,9 @@ def full(disk: Path, bucket: Bucket | None) -> Iterator[None]:
         bucket.start()
 
 
-def wait_for_rounds(machines: list[Machine]) -> None:
-    """Waits until each site has seen two further rounds."""
-    goals = [machine.counters[2] + 2 for machine in machines]
+def wait_for_rounds(machines: list[Machine], count: int = 2) -> None:
+    """Waits until each site has seen some further rounds."""
+    goals = [machine.counters[2] + count for machine in machines]
     deadline = time.monotonic() + LONGEST_WAIT
     for machine, goal in zip(machines, goals, strict=True):
         while machine.counters[2] < goal:
@@ -299,7 +303,7 @@ def passed(
             time.sleep(rng.random())
             with failure():
                 time.sleep(OUTAGE)
-        wait_for_rounds(everyone)
+        wait_for_rounds(everyone, RECOVERY_ROUNDS)
         for run in runs:
             last_step = max(site.counters[1] for site in run) + rng.randint(50, 70)
             for site in run:
