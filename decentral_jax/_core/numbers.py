@@ -74,8 +74,11 @@ def starting_copy(
 
     def take(z, p):
         dtype = jnp.result_type(p)
-        is_taken = is_first if dtype == z.dtype else is_first & (z.astype(dtype) != p)
-        return lax.select(is_taken, jnp.asarray(p, z.dtype), z)
+        new = jnp.asarray(p, z.dtype)
+        is_taken = (
+            is_first if dtype == z.dtype else is_first & (rounded_like(z, p) != new)
+        )
+        return lax.select(is_taken, new, z)
 
     return jax.tree.map(take, copy, params)
 
@@ -134,6 +137,22 @@ def cast_like(tree: PyTree, like: PyTree) -> PyTree:
         return tree
     leaves = [x.astype(dtype) for x, dtype in zip(leaves, dtypes, strict=True)]
     return structure.unflatten(lax.optimization_barrier(leaves))
+
+
+def rounded_like(x: jax.Array, like: jax.typing.ArrayLike) -> jax.Array:
+    """Rounds an array to the precision of another one, but keeps its dtype.
+
+    XLA would remove a bare pair of casts on a GPU. Unlike a barrier between them, this
+    is elementwise, so XLA rounds only the entries that are read.
+    """
+    dtype = jnp.result_type(like)
+    if dtype == x.dtype:
+        return x
+    if dtype == jnp.bfloat16 and x.dtype == jnp.float32:
+        info = jnp.finfo(dtype)
+        return lax.reduce_precision(x, info.nexp, info.nmant)
+    # Other dtypes have subnormal numbers that count.
+    return cast_like(x, like).astype(x.dtype)
 
 
 def with_dtypes_of(new: PyTree, old: PyTree) -> PyTree:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import jax
 import optax
 
-from decentral_jax._core.numbers import PyTree, wide, with_dtypes_of
+from decentral_jax._core.numbers import PyTree, rounded_like, wide, with_dtypes_of
 
 
 def displacement(start: jax.Array, param: jax.Array) -> jax.Array:
@@ -14,7 +14,8 @@ def displacement(start: jax.Array, param: jax.Array) -> jax.Array:
     The steps began at `start`, rounded to the dtype of the parameters. The result has
     the sign of a gradient, and is in at least float32.
     """
-    return wide(start.astype(param.dtype)) - wide(param)
+    own = wide(param)
+    return rounded_like(start, param).astype(own.dtype) - own
 
 
 def outer_step(
