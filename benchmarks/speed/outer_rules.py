@@ -1,65 +1,70 @@
-"""The time and memory of one exchange of `dj.send_less`, with each of its rules.
+"""The CPU time that `dj.send_less` adds to the steps, with each of its rules.
 
-Two workers on one device have the 82 million parameters of DistilGPT-2, and exchange
-random changes after every step of SGD. The rules take turns. All figures are per
-worker, and each of the two merges half of the model; more workers merge less.
+Two workers on two CPU devices have the 82 million parameters of DistilGPT-2, and take
+steps of SGD on random gradients. The rules take turns with SGD alone, a period at a
+time. Each of the two workers merges half of the model; more workers merge less.
 
 Needs 16 GB of memory.
 """
 
-import statistics
 import time
 from functools import partial
 
 import jax
 import numpy as np
+import optax
 
 import decentral_jax as dj
 from benchmarks.support.real_size import SHAPES
+from benchmarks.support.rules import RULES
 from experiments.support import command
 from experiments.support.tables import print_table
 from experiments.support.training import apply_gradients
 
 WORKERS = 2
-RULES = "adaptive", "flat"
+RATIO = 97
+PERIOD = 7  # of all rules at that ratio
 
 
 def main() -> None:
     """Runs the benchmark and prints the results."""
     parser = command.parser(__doc__)
+    parser.add_argument("--rules", nargs="+", choices=RULES, default=[*RULES])
     parser.add_argument("--repeats", type=int, default=3)
     options = parser.parse_args()
-    workers = dj.Workers(WORKERS, jax.devices()[:1])
+    jax.config.update("jax_num_cpu_devices", WORKERS)
+    workers = dj.Workers(WORKERS)
     normal = partial(np.random.default_rng(0).standard_normal, dtype="float32")
     params = workers.replicate([normal(shape) for shape in SHAPES])
     grads = workers.shard([normal((WORKERS, *shape)) for shape in SHAPES])
-    model_bytes = sum(x.nbytes for x in params)
 
-    steps, states, copies = {}, {}, {}
-    for rule in RULES:
-        tx = dj.send_less(0.01, ratio=1, num_steps=100, outer=rule)
-        states[rule] = workers.spmd(tx.init)(params)
+    alone = optax.sgd(0.01)
+    send_less = partial(dj.send_less, alone, ratio=RATIO, num_steps=1000)
+    states = []
+    steps = []
+    for tx in alone, *(send_less(**RULES[rule]) for rule in options.rules):
+        states.append(workers.spmd(tx.init)(params))
         step = workers.spmd(partial(apply_gradients, tx), donate_argnums=0)
-        steps[rule] = step.lower((params, states[rule]), grads).compile()
-        state_bytes = sum(x.nbytes for x in jax.tree.leaves(states[rule]))
-        temporary = steps[rule].memory_analysis().temp_size_in_bytes
-        copies[rule] = [f"{x / model_bytes:.1f}" for x in (state_bytes, temporary)]
+        steps.append(step.lower((params, states[-1]), grads).compile())
 
-    # To save memory, both rules move the same parameters.
-    seconds = {rule: [] for rule in RULES}
-    for _ in range(options.repeats):
-        for rule in RULES:
-            start = time.process_time()
-            params, states[rule] = jax.block_until_ready(
-                steps[rule]((params, states[rule]), grads)
+    # To save memory, all rules move the same parameters.
+    seconds = np.zeros((options.repeats, len(steps)))
+    for repeat, k in np.ndindex(seconds.shape):
+        start = time.process_time()
+        for _ in range(PERIOD):
+            params, states[k] = jax.block_until_ready(
+                steps[k]((params, states[k]), grads)
             )
-            seconds[rule].append((time.process_time() - start) / WORKERS)
-    ratio = statistics.median(np.divide(seconds["flat"], seconds["adaptive"]))
+        seconds[repeat, k] = (time.process_time() - start) / WORKERS
+    added = seconds[:, 1:] - seconds[:, :1]
+    medians = np.median(added, 0), np.median(added / added[:, :1], 0)
     print_table(
-        f"One exchange of {model_bytes // 4 // WORKERS:,} parameters, per worker",
-        ["outer", "CPU seconds", "copies in the state", "temporary copies"],
-        [[x, f"{statistics.median(seconds[x]):.1f}", *copies[x]] for x in RULES],
-        [f"The flat rule takes {ratio:.2f} times as long, in the median of the pairs."],
+        f"What {PERIOD} steps with one exchange of the model add, per worker",
+        ["rule", "CPU seconds", "times the first"],
+        [
+            [x, f"{a:.1f}", f"{b:.2f}"]
+            for x, a, b in zip(options.rules, *medians, strict=True)
+        ],
     )
 
 

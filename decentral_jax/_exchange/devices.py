@@ -270,6 +270,11 @@ def _between_cpu_hosts() -> bool:
     return _kind() == "cpu" and jax.process_count() > 1
 
 
+def on_cpu() -> bool:
+    """Returns whether the current mesh, or else the default backend, has CPUs."""
+    return (_kind() or jax.default_backend()) == "cpu"
+
+
 def on_tpu() -> bool:
     """Returns whether the devices of the current mesh are TPUs."""
     return "TPU" in _kind()

@@ -36,16 +36,10 @@ def families(n: int) -> Iterator[Family]:
     yield "error feedback", one_axis, lambda: algorithms.def_sgd(rate, blocks)
     yield "low rank", one_axis, lambda: algorithms.powersgd(rate, rank=2)
     yield "local steps", one_axis, lambda: algorithms.diloco(optax.sgd(rate), period=2)
-    yield (
-        "send_less",
-        one_axis,
-        lambda: algorithms.send_less(rate, ratio=30, num_steps=STEPS),
-    )
-    yield (
-        "flat rule",
-        one_axis,
-        lambda: algorithms.send_less(rate, ratio=30, num_steps=STEPS, outer="flat"),
-    )
+    send_less = functools.partial(algorithms.send_less, rate, ratio=30, num_steps=STEPS)
+    yield "send_less", one_axis, send_less
+    yield "flat rule", one_axis, lambda: send_less(outer="flat")
+    yield "flat fragments", one_axis, lambda: send_less(outer="flat", streaming=True)
     hubs = {"hub": 2, "worker": n // 2}
     yield "hubs", hubs, lambda: algorithms.hl_sgd(rate, 2, tau=2, q=2)
     trace = traces.from_speeds(np.linspace(1, 2, n), STEPS)

@@ -19,7 +19,7 @@ from decentral_jax._core.numbers import PyTree
 from decentral_jax._programs.interpreter import Events, Numbers, Sources
 from decentral_jax._programs.jaxprs import (
     inner_programs,
-    is_discrete,
+    is_counter,
     mapped_axes,
     run_equation,
     run_program,
@@ -58,7 +58,7 @@ class _Choices(Numbers):
     """Follows integer scalars; the events of a program are its choices."""
 
     def follows(self, aval: Any) -> bool:
-        return _is_counter(aval)
+        return is_counter(aval)
 
     def matters(self, eqn: JaxprEqn, needed: bool) -> bool:
         is_followed = not eqn.params.get("reverse")
@@ -113,13 +113,13 @@ class Program:
         inputs = range(len(closed.in_avals))
         given = [frozenset([i]) for i in inputs]
         sources, _ = follow(closed, given)
-        scalars = [i for i in inputs if _is_counter(closed.in_avals[i])]
+        scalars = [i for i in inputs if is_counter(closed.in_avals[i])]
         # Positions of the integer inputs that conditions depend on, and of all others.
         self.choosing = [i for i in scalars if i in follow.deciding]
         self.others = [i for i in scalars if i not in follow.deciding]
         # Positions of the integer results, and of the inputs that each depends on.
         self.counters = {
-            i: sources[i] for i, x in enumerate(closed.out_avals) if _is_counter(x)
+            i: sources[i] for i, x in enumerate(closed.out_avals) if is_counter(x)
         }
 
     def follow(self, known: Sequence[Value]) -> tuple[Choices, list[Value]]:
@@ -202,11 +202,6 @@ def _run_scan(eqn: JaxprEqn, operands: list[Any], period: Choices) -> list[Any]:
         pairs = zip(results, more, strict=True)
         results = [jnp.concatenate(pair) for pair in pairs]
     return [*carry, *results]
-
-
-def _is_counter(aval: Any) -> bool:
-    """Returns whether a value is an integer or boolean scalar."""
-    return getattr(aval, "shape", None) == () and is_discrete(aval.dtype)
 
 
 def _repeated(iterations: list[Choices]) -> Choices | None:

@@ -10,7 +10,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import Jaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import AbstractDevice, AbstractMesh, AxisType, PartitionSpec
 
 # JAX's names of the primitives. shard_map(check_vma=True) chooses the variants with
@@ -197,6 +197,11 @@ def is_discrete(dtype: Any) -> bool:
     return jnp.issubdtype(dtype, np.integer) or jnp.issubdtype(dtype, np.bool_)
 
 
+def is_counter(aval: Any) -> bool:
+    """Returns whether a value is an integer or boolean scalar."""
+    return getattr(aval, "shape", None) == () and is_discrete(aval.dtype)
+
+
 def run_equation(eqn: Any, values: Sequence[Any]) -> Sequence[Any]:
     """Runs one equation of a traced program, and returns its results."""
     # Functions with their own derivative, such as `relu`, have other parameters in a
@@ -225,19 +230,33 @@ def run_program(
 
     `run` runs an equation with its operands.
     """
+    jaxpr, _ = opened(program)
+    return run_equations(jaxpr.eqns, bound_arguments(program, args), jaxpr.outvars, run)
+
+
+def bound_arguments(program: Any, args: Sequence[Any]) -> dict[Var, Any]:
+    """Returns the constants and the arguments of a program, by its variables."""
     jaxpr, consts = opened(program)
-    values = dict(zip(jaxpr.constvars, consts, strict=True))
-    values |= zip(jaxpr.invars, args, strict=True)
+    return dict(zip([*jaxpr.constvars, *jaxpr.invars], [*consts, *args], strict=True))
+
+
+def run_equations(
+    eqns: Sequence[JaxprEqn],
+    values: dict[Var, Any],
+    outputs: Sequence[Any],
+    run: Callable[[JaxprEqn, list[Any]], Sequence[Any]] = run_equation,
+) -> list[Any]:
+    """Adds the results of equations to `values`, and returns those of `outputs`."""
 
     def read(atom):
         return atom.val if hasattr(atom, "val") else values.get(atom)
 
-    for eqn in jaxpr.eqns:
+    for eqn in eqns:
         operands = [read(atom) for atom in eqn.invars]
         if all(x is not None for x in operands):
             with eqn.ctx.manager:
                 values |= zip(eqn.outvars, run(eqn, operands), strict=True)
-    return [read(atom) for atom in jaxpr.outvars]
+    return [read(atom) for atom in outputs]
 
 
 def run_part(

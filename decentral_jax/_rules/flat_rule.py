@@ -9,6 +9,9 @@ and its *turn* is the part that is orthogonal to the row. Turns are flattened an
 enlarged. Growths are only averaged, so a row stays as long as the workers' rows are,
 whatever their weight decay is.
 
+Some functions also take several tiles, one below the other. `tiles`, `[rows, 1]`, then
+has the number of each row's tile, and there is one agreement per row.
+
 Stored runs of sites are replayed with these functions, so their results must stay as
 they are. To tune the rule, change the defaults of `Rule`: a run stores its own numbers.
 """
@@ -28,6 +31,9 @@ from decentral_jax._rules.block_rule import squared_norms
 NEWTON_SCHULZ = 3.4445, -4.775, 2.0315
 # A turn of so many rounding errors of its row may be nothing else.
 ROUNDING_ERRORS = 16
+# The momentum of an unused row underflows entry by entry. Without this limit on its
+# step, the last entries would get the growth of the whole row.
+NEGLIGIBLE = 1e-25
 
 
 class Rule(NamedTuple):
@@ -117,13 +123,20 @@ def merge(
       rule: The numbers of the rule.
     """
     shares = shares.astype(like.dtype)
+    return compressed(move_of(weighted_sums(changes, shares, like), shares, rule))
+
+
+def weighted_sums(
+    changes: Change, shares: jax.Array, like: jax.ShapeDtypeStruct
+) -> Sums:
+    """Decodes the changes of all workers, and adds them with the weights `shares`."""
 
     def mean_of(arrays: jax.Array) -> jax.Array:
         factors = shares[:, None, None]
         return jnp.sum(jnp.where(factors > 0, factors * arrays, 0), 0)
 
     terms = jax.vmap(terms_of, (0, None))(changes, like)
-    return compressed(move_of(jax.tree.map(mean_of, terms), shares, rule))
+    return jax.tree.map(mean_of, terms)
 
 
 def terms_of(change: Change, like: jax.ShapeDtypeStruct) -> Sums:
@@ -135,13 +148,28 @@ def terms_of(change: Change, like: jax.ShapeDtypeStruct) -> Sums:
 
 def move_of(sums: Sums, shares: jax.Array, rule: Rule) -> Move:
     """Flattens the mean turn. Of the weights `shares`, only the norm matters."""
-    mean, spread = sums.turns, jnp.sum(sums.squared_norms)
-    agreement = block_rule.agreement_of(mean.reshape(-1), spread, shares)[0]
-    agreement = agreement.astype(mean.dtype)
+    return flat_move(mean_move(sums, shares), sums.magnitudes != 0, rule)
+
+
+def mean_move(sums: Sums, shares: jax.Array, tiles: jax.Array | None = None) -> Move:
+    """Returns the mean change with its agreement, before it is flattened."""
+    mean = sums.turns
+    if tiles is None:
+        spread = jnp.sum(sums.squared_norms)
+        agreement = block_rule.agreement_of(mean.reshape(-1), spread, shares)[0]
+    else:
+        spread = _sum_in_tiles(sums.squared_norms, tiles)
+        agreement = block_rule.agreement_of(_norms(mean, tiles), spread, shares)
+    return Move(mean, sums.growths, agreement.astype(mean.dtype))
+
+
+def flat_move(
+    mean: Move, has_turned: jax.Array, rule: Rule, tiles: jax.Array | None = None
+) -> Move:
+    """Flattens the result of `mean_move`, among the entries that have turned."""
     # What the gain adds is flat. So one worker alone, or equal ones, lose nothing.
-    flat = jnp.where(sums.magnitudes != 0, flattened(mean, rule.iterations), 0)
-    turn = flat + (mean - flat) / gain(agreement, rule)
-    return Move(turn, sums.growths, agreement)
+    flat = jnp.where(has_turned, flattened(mean.turn, rule.iterations, tiles), 0)
+    return mean._replace(turn=flat + (mean.turn - flat) / gain(mean.agreement, rule))
 
 
 def compressed(move: Move) -> Mean:
@@ -157,7 +185,9 @@ def decoded(mean: Mean, like: jax.Array | jax.ShapeDtypeStruct) -> Move:
     return Move(turn, growths.astype(like.dtype), agreement.astype(like.dtype))
 
 
-def flattened(matrix: jax.Array, iterations: int) -> jax.Array:
+def flattened(
+    matrix: jax.Array, iterations: int, tiles: jax.Array | None = None
+) -> jax.Array:
     """Returns a matrix with about equal singular values, and the same norm.
 
     Rows and columns of zeros stay zero.
@@ -165,7 +195,8 @@ def flattened(matrix: jax.Array, iterations: int) -> jax.Array:
     rows, columns = matrix.shape
     if min(rows, columns) == 1:
         return matrix
-    if rows > columns:  # The products are cheapest along the shorter side.
+    # The products are cheapest along the shorter side.
+    if rows > columns and tiles is None:
         return flattened(matrix.T, iterations).T
     linear, cubic, quintic = NEWTON_SCHULZ
     # An accelerator would otherwise round the factors to 16 or 19 bits.
@@ -173,12 +204,14 @@ def flattened(matrix: jax.Array, iterations: int) -> jax.Array:
 
     def iterate(_, x):
         square = product(x, x.T)
+        if tiles is not None:
+            square = jnp.where(tiles == tiles.T, square, 0)
         polynomial = cubic * square + product(quintic * square, square)
         return linear * x + product(polynomial, x)
 
-    norm = jnp.linalg.norm(matrix)
+    norm = _norms(matrix, tiles)
     flat = jax.lax.fori_loop(0, iterations, iterate, _divided(matrix, norm))
-    return norm * _divided(flat, jnp.linalg.norm(flat))
+    return norm * _divided(flat, _norms(flat, tiles))
 
 
 def gain(agreement: jax.Array, rule: Rule) -> jax.Array:
@@ -197,6 +230,7 @@ def outer_step(
     *,
     steps: float | jax.Array,
     remaining: float | jax.Array = math.inf,
+    negligible: float = NEGLIGIBLE,
 ) -> tuple[jax.Array, jax.Array]:
     """Returns what to subtract from a tile of the common model, and its next momentum.
 
@@ -207,6 +241,7 @@ def outer_step(
       rule: The numbers of the rule.
       steps: Steps of the run since the last exchange of this tile, at least 1.
       remaining: Steps of the run that are still to come.
+      negligible: A row whose step has no larger entry counts as one that does not turn.
     """
     turn, total = move.turn, gain(move.agreement, rule)
     # The whole gain, applied at once, would overshoot along the sharpest directions.
@@ -217,7 +252,7 @@ def outer_step(
     step = at_once * turn + fade.astype(common.dtype) * steps * momentum
 
     # The entries that turn, or else all of the row, then get the workers' mean length.
-    moves = (step != 0) | jnp.all(step == 0, -1, keepdims=True)
+    moves = (step != 0) | jnp.all(jnp.abs(step) <= negligible, -1, keepdims=True)
     old = jnp.where(moves, common, 0)
     length = _lengths(old) + move.growths
     turned = jnp.where(length < 0, -old, old) - step
@@ -235,6 +270,17 @@ def _dot(a: jax.Array, b: jax.Array) -> jax.Array:
 
 def _lengths(rows: jax.Array) -> jax.Array:
     return jnp.sqrt(squared_norms(rows))
+
+
+def _norms(matrix: jax.Array, tiles: jax.Array | None) -> jax.Array:
+    """Returns the Frobenius norm of a matrix, or that of each row's tile."""
+    if tiles is None:
+        return jnp.linalg.norm(matrix)
+    return jnp.sqrt(_sum_in_tiles(squared_norms(matrix), tiles))
+
+
+def _sum_in_tiles(column: jax.Array, tiles: jax.Array) -> jax.Array:
+    return jnp.sum(jnp.where(tiles == tiles.T, column.T, 0), -1, keepdims=True)
 
 
 def _divided(x: jax.Array, divisor: jax.Array) -> jax.Array:

@@ -153,7 +153,17 @@ def fitting_turns(
     shortest = math.ceil(nbytes(1) / budget) if budget else 1
     if shortest > 2 * least_period and Turns(leaves, 1, num_workers).is_mostly_padding:
         return least_period, 1
-    shortest = max(shortest, least_period)
+    return shortest_turns(nbytes, budget, max(shortest, least_period))
+
+
+def shortest_turns(
+    nbytes: Callable[[int], int], budget: float, shortest: int
+) -> tuple[int, int]:
+    """Returns a period, and fragments that send at most `budget` bytes per step.
+
+    `nbytes` gives the bytes of a fragment from their number. The period is at least
+    `shortest`, with which one fragment must meet the budget.
+    """
     longest = math.floor(PADDING_ALLOWED * shortest)
     for stride in range(1, shortest):
         counts = range(math.ceil(shortest / stride), longest // stride + 1)
@@ -161,6 +171,18 @@ def fitting_turns(
             fragments = next(k for k in counts if nbytes(k) <= stride * budget)
             return stride * fragments, fragments
     return shortest, 1
+
+
+def turn_after(steps_done: jax.Array, stride: int, fragments: int) -> jax.Array:
+    """Returns the fragment that is under way, if one leaves every `stride` steps."""
+    return (steps_done // stride - 1) % fragments
+
+
+def steps_left(steps_done: jax.Array, num_steps: int | None) -> float | jax.Array:
+    """Returns the remaining steps of a run; infinity if its length is unknown."""
+    return (
+        math.inf if num_steps is None else float(num_steps) - steps_done.astype(float)
+    )
 
 
 def _window(unit: _Unit, turn: jax.Array) -> tuple[jax.Array, jax.Array]:

@@ -19,7 +19,10 @@ from decentral_jax._core.numbers import LARGEST_COUNT, PyTree, wide_zeros, wides
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.inner import sum_over_parts
 from decentral_jax._rules import flat_rule as rule
+from decentral_jax._rules.batches import map_tiles, overwrite_tiles
+from decentral_jax._rules.tile_fragments import Panels
 from decentral_jax._rules.tiles import Mergers, Tiles
+from decentral_jax._rules.turns import steps_left
 from decentral_jax.transforms._agreement import AgreementState
 from decentral_jax.transforms._checked import checked
 
@@ -102,17 +105,19 @@ def flat_exchange(
             # linear in the change.
             share = jnp.where(worker_share > 0, worker_share, 1)
             differences = [x / share.astype(x.dtype) for x in differences]
-        changes = [*map(jax.vmap(rule.change), common, differences)]
+        changes = [*map(functools.partial(map_tiles, rule.change), common, differences)]
         means = _merge_together(changes, tiles, worker_share, axis)
 
-        remaining = math.inf
-        if num_steps is not None:
-            remaining = float(num_steps) - steps.astype(float)
-        step = functools.partial(
-            rule.outer_step, rule=rule.Rule(), steps=period, remaining=remaining
-        )
-        moves = map(jax.vmap(rule.decoded), means, common)
-        results = [*map(jax.vmap(step), common, tiles.cut(state.momentum), moves)]
+        remaining = steps_left(steps, num_steps)
+
+        def step(model: tuple[jax.Array, jax.Array], mean: rule.Mean):
+            move = rule.decoded(mean, model[0])
+            return rule.outer_step(
+                *model, move, rule.Rule(), steps=period, remaining=remaining
+            )
+
+        models = axis.varying([*zip(common, tiles.cut(state.momentum), strict=True)])
+        results = [*map(functools.partial(overwrite_tiles, step), models, means)]
         updates = tiles.join([step for step, _ in results], updates)
         momentum = tiles.join([momentum for _, momentum in results], state.momentum)
         agreement = _mean_agreement(means, tiles, state.measured.agreement.dtype)
@@ -146,12 +151,15 @@ def padding_factor(params: optax.Params, num_workers: int) -> float:
 
 
 def _warn_of_padding(params: optax.Params, num_workers: int) -> None:
-    factor = padding_factor(params, num_workers)
+    panels = Panels([*map(jnp.shape, jax.tree.leaves(params))])
+    needed = min(exchanged_bytes(params), panels.nbytes(1))
+    factor = exchanged_bytes(params, num_workers) / needed
     if factor > MOST_PADDING:
         warn_once(
             f"the flat rule sends up to {factor:.1f} times as many bytes as it needs, "
-            f"because this model is too small to be divided evenly among {num_workers} "
-            f'workers: use dj.send_less without outer="flat".'
+            "because this model has short last axes, or is too small to be divided "
+            f"evenly among {num_workers} workers: pass streaming=True to dj.send_less, "
+            'or use it without outer="flat".'
         )
 
 
@@ -173,9 +181,10 @@ def _merge_together(
 
     def merged(received: jax.Array, like: rule.Change, group: jax.ShapeDtypeStruct):
         tile = jax.ShapeDtypeStruct(group.shape[1:], group.dtype)
-        return jax.vmap(
-            lambda x: rule.merge(_from_bytes(x, like), shares, tile, rule.Rule())
-        )(received)
+        return map_tiles(
+            lambda x: rule.merge(_from_bytes(x, like), shares, tile, rule.Rule()),
+            received,
+        )
 
     received = mergers.of_worker(arrived, [x.shape[1] for x in encoded], axis.index)
     own_means = [*map(merged, received, changes, tiles.groups)]

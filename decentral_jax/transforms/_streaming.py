@@ -15,10 +15,11 @@ from decentral_jax._core.checks import (
     check_weight,
 )
 from decentral_jax._core.numbers import (
+    PyTree,
     advance,
-    cast_like,
     fitted,
     is_narrow,
+    rounded_like,
     starting_copy,
     wide_copy,
     wide_zeros,
@@ -27,7 +28,7 @@ from decentral_jax._core.numbers import (
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.inner import sum_over_parts
 from decentral_jax._rules import block_rule as rule
-from decentral_jax._rules.turns import Fragment, Turns
+from decentral_jax._rules.turns import Fragment, Turns, steps_left, turn_after
 from decentral_jax.transforms._agreement import AgreementState
 from decentral_jax.transforms._checked import checked
 
@@ -35,13 +36,14 @@ __all__ = ["StreamingState", "stream_changes"]
 
 
 class StreamingState(NamedTuple):
-    """State of `stream_changes`."""
+    """State of `stream_changes`, and of `send_less` with `streaming=True`."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
     # The next three are shaped like the parameters, in at least float32.
     common: optax.Params  # the common model, equal on all workers
     momentum: optax.Updates  # of the outer step, per step; equal on all workers
-    residual: optax.Updates  # what compression has held back of this worker's changes
+    # What compression has held back of this worker's changes; () with the flat rule.
+    residual: optax.Updates
     # With a `delay` above 1, each fragment of the parameters as it was sent; else ().
     sent: optax.Params
     measured: AgreementState  # for `dj.diagnostics`: moving averages over a period
@@ -114,14 +116,9 @@ def stream_changes(
         )
 
     def init_fn(params):
-        zero = functools.partial(jnp.zeros, [], widest(params))
-        return StreamingState(
-            count=jnp.zeros([], jnp.int32),
-            common=jax.tree.map(wide_copy, params),
-            momentum=jax.tree.map(wide_zeros, params),
+        return first_state(params)._replace(
             residual=jax.tree.map(wide_zeros, params),
             sent=jax.tree.map(jnp.copy, params) if delay > 1 else (),
-            measured=AgreementState(zero(), zero(), ()),
         )
 
     # `dj.send_less` passes `_shortening`: a factor, and which leaves it applies to.
@@ -135,12 +132,8 @@ def stream_changes(
         # A fragment is sent at the start of a stride, and arrives within it. Before the
         # first step, nothing has changed, so the first stride sends zeros.
         steps_done = axis.unvmap(state.count)
-        turn = (steps_done // stride - 1) % fragments
-
+        turn = turn_after(steps_done, stride, fragments)
         take = functools.partial(turns.take, turn=turn)
-
-        def begin(common):
-            return (starting_copy(common, params, state.count, axis_name),)
 
         def send(state):
             own, _ = take(params)
@@ -150,15 +143,12 @@ def stream_changes(
             # The local steps have begun at the common model in the parameters' dtype.
             start = common
             if is_narrow(params):
-                start, _ = take(_rounded_like(state.common, params))
+                start, _ = take(jax.tree.map(rounded_like, state.common, params))
             changes = optax.tree.sub(start, own)
             means, agreements, residual, norms = _exchange(
                 changes, residual, worker_weight, axis, widest(params)
             )
-            remaining = math.inf
-            if num_steps is not None:
-                remaining = float(num_steps) - steps_done.astype(float)
-
+            remaining = steps_left(steps_done, num_steps)
             step = functools.partial(
                 rule.outer_step, rule=rule.Rule(), steps=period, remaining=remaining
             )
@@ -195,9 +185,7 @@ def stream_changes(
             return (with_step(new),)
 
         count = advance(state.count, period)
-        # Only the first step of a period asks whether it is the first of the run.
-        (common,) = axis.switch_in_turn(period, [(1, begin)], count, state.common)
-        state = state._replace(common=common)
+        state = with_first_model(state, params, period, axis)
         # A conditional waits for all its operands. Those that lead to a message have no
         # updates, so that the message can travel while the gradient is computed.
         (state,) = axis.switch_in_turn(stride, [(1, send)], count, state)
@@ -206,6 +194,44 @@ def stream_changes(
         return updates, state._replace(count=count)
 
     return checked("stream_changes", init_fn, update_fn, like="common", weighted=True)
+
+
+def first_state(params: optax.Params) -> StreamingState:
+    """Returns the initial state of a rule without a residual and without a delay."""
+    zero = functools.partial(jnp.zeros, [], widest(params))
+    return StreamingState(
+        count=jnp.zeros([], jnp.int32),
+        common=jax.tree.map(wide_copy, params),
+        momentum=jax.tree.map(wide_zeros, params),
+        residual=(),
+        sent=(),
+        measured=AgreementState(zero(), zero(), ()),
+    )
+
+
+def with_first_model(
+    state: StreamingState, params: optax.Params, period: int, axis: WorkerAxis
+) -> StreamingState:
+    """In the first step of a run, takes the parameters for the common model."""
+
+    def begin(common):
+        return (starting_copy(common, params, state.count, axis.name),)
+
+    # Only the first step of a period asks whether it is the first of the run.
+    (common,) = axis.switch_in_turn(period, [(0, begin)], state.count, state.common)
+    return state._replace(common=common)
+
+
+def send_to_mergers(
+    messages: PyTree, weight: jax.Array | None, axis: WorkerAxis, dtype: jnp.dtype
+) -> tuple[PyTree, jax.Array]:
+    """Sends row `k` to worker `k`. Returns those received, with their shares."""
+    weights = None if weight is None else jnp.full(axis.size, weight, dtype)
+    messages, weights = axis.all_to_all((messages, weights))
+    shares = jnp.full(axis.size, 1 / axis.size, dtype)
+    if weights is not None:
+        shares = jnp.where(weights.any(), weights / weights.sum(), shares)
+    return messages, shares
 
 
 def _stride(period: int, fragments: int, delay: int) -> int:
@@ -221,18 +247,6 @@ def _stride(period: int, fragments: int, delay: int) -> int:
             f"{delay}: the exchange of one fragment ends before the next one begins."
         )
     return period // fragments
-
-
-def _rounded_like(tree: optax.Params, params: optax.Params) -> optax.Params:
-    """Rounds as `cast_like` does, but elementwise, so that XLA rounds only a slice."""
-
-    def rounded(x, like):
-        info = jnp.finfo(jnp.result_type(like))
-        if info.dtype == jnp.float16:  # whose subnormal numbers count
-            return cast_like(x, like)
-        return jax.lax.reduce_precision(x, info.nexp, info.nmant)
-
-    return jax.tree.map(rounded, tree, params)
 
 
 def _exchange(
@@ -260,13 +274,10 @@ def _exchange(
 
     messages = [jax.vmap(rule.encode)(x) for x in pending]
     left = joined(optax.tree.sub(pending, decoded(messages)))
-    weights = None if weight is None else jnp.full(n, weight, dtype)
-    messages, weights = axis.all_to_all((messages, weights))
-    shares = jnp.full(n, 1 / n, dtype)
-    if weight is not None and weights is not None:
-        shares = jnp.where(weights.any(), weights / weights.sum(), shares)
+    messages, shares = send_to_mergers(messages, weight, axis, dtype)
+    if weight is not None:
         # A change without weight is lost, and may be NaN.
-        left = optax.tree.where((weight > 0) | ~weights.any(), left, residuals)
+        left = optax.tree.where(shares[axis.index] > 0, left, residuals)
 
     merged = [_merged(x, shares.astype(x.dtype)) for x in decoded(messages)]
     norms = jnp.stack([_total(map(jnp.square, x), dtype) for x in (left, changes)])

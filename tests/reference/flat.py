@@ -74,7 +74,12 @@ def exchange(z, m, models, shares, width, period, remaining):
     q = np.array([two_bits(row, width) for row in q])
     growth = cast_bfloat16(shares @ growths)
     (rho,) = cast_bfloat16(np.array([rho]))
+    z, m = outer_step(z, m, q, growth, rho, period, remaining)
+    return z, m, rho if q.any() else None
 
+
+def outer_step(z, m, q, growth, rho, period, remaining):
+    """The next common rows, and their momentum."""
     at_once, a = max(0.3 * gain(rho), 1), min(period / 160, 1 / 5)
     phi = np.clip(a * remaining / (2 * period), 0, 1)
     m = (1 - a) * m + a / period * (gain(rho) - at_once) * q
@@ -84,7 +89,7 @@ def exchange(z, m, models, shares, width, period, remaining):
         length = np.linalg.norm(row[moves]) + more
         direction = math.copysign(1, length) * row[moves] - step[moves]
         row[moves] = abs(length) * direction / (np.linalg.norm(direction) or 1)
-    return z, m, rho if q.any() else None
+    return z, m
 
 
 def flat_rule(start, targets, rate, *settings):

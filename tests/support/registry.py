@@ -18,6 +18,7 @@ from tests.reference import (
     averaging,
     compression,
     flat,
+    flat_streaming,
     gossip,
     local_updates,
     send_less,
@@ -490,16 +491,17 @@ def _streaming(ratio, period, different_data, momentum, **fields):
 TILE = 7 * (2 * (2 * 2 + 2 * 2 + 2) + 2)
 
 
-def _flat(ratio, period, num_steps, **fields):
-    """`period` is that of the trajectories' two leaves; one vector has another."""
+def _flat(ratio, turns, num_steps, streaming=False, **fields):
+    """`turns` has the period, and any fragments, of the trajectories' two leaves."""
+    rule = flat_streaming if streaming else flat
 
     def reference(g, x, lr, steps):
         def descent(t, models):
             rate = lr(t) if callable(lr) else lr
             return rate * np.array([g(t, i, y) for i, y in enumerate(models)])
 
-        path, _ = flat.with_local_steps(
-            x, 8, steps, descent, [(4,), (2, 3)], period, num_steps
+        path, _ = rule.with_local_steps(
+            x, 8, steps, descent, [(4,), (2, 3)], *turns, num_steps
         )
         return np.array([np.tile(x, (8, 1)), *path])
 
@@ -509,6 +511,7 @@ def _flat(ratio, period, num_steps, **fields):
         ratio=ratio,
         num_steps=num_steps,
         outer="flat",
+        streaming=streaming,
         **fields,
     )
 
@@ -832,7 +835,10 @@ ALGORITHMS = {
     ),
     # It corrects no lasting differences of the data, and all leaves set its period.
     "send_less_flat": _flat(
-        4, 3, 22, finds_optimum=False, joins_leaves=True, sent=(0, TILE)
+        4, [3], 22, finds_optimum=False, joins_leaves=True, sent=(0, TILE)
+    ),
+    "send_less_flat_streaming": _flat(
+        2, [2, 2], 22, True, finds_optimum=False, joins_leaves=True, sent=(TILE,)
     ),
     "mll_sgd": _mll({"hub": 4, "worker": 2}, dj.topology.path(4), None, 0.7, 2, 3),
     "mll_sgd_uneven": _mll(

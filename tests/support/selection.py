@@ -21,6 +21,7 @@ SLOW_FOLDERS = "benchmarks", "experiments", "engine", "launch", "processes"
 CENTRAL = {
     *("detagm", "def_sgd_block", "apam", "mll_sgd"),
     *("send_less", "send_less_streaming", "send_less_flat"),
+    "send_less_flat_streaming",
 }
 MOST_PROCESSES = 4  # Each takes about 2 GB, and compiles much of what the others do.
 

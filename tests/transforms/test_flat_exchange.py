@@ -136,6 +136,14 @@ def test_the_rule_warns_if_it_mostly_sends_padding(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("shape", [(3, 3, 256, 256), (256, 256, 3, 3)])
+def test_the_rule_warns_of_kernels_with_the_channels_first(shape, warnings):
+    params = jax.ShapeDtypeStruct(shape, "float32")
+    dj.communication_costs(flat(period=2), params, axis_sizes={"workers": 2})
+    assert ("pass streaming=True" in warnings.text) == (shape[-1] == 3)
+
+
+@pytest.mark.slow
 def test_send_less_runs_the_optimizer_as_it_is():
     shape = 2, 256
     start, targets = problem([shape], 4, 12)
@@ -151,7 +159,6 @@ def test_send_less_runs_the_optimizer_as_it_is():
     ("options", "message"),
     [
         ({"outer": "flatter"}, "outer"),
-        ({"outer": "flat", "streaming": True}, "leave out one of these"),
         ({"outer": "flat", "different_data": True}, "leave out one of these"),
         ({"outer": "flat", "num_steps": 3}, "pass a ratio of at most"),
     ],

@@ -96,8 +96,9 @@ def send_less(
       different_data: Whether the workers hold different kinds of data, such as
         different classes, languages, or sources. The option corrects their drift, and
         about doubles the period. With a `ratio` above 30, it can also raise the loss.
-      streaming: Whether to send one fragment of the model in each step, with
-        `dj.stream_changes`. This is very slow on a link with a long round trip.
+      streaming: Whether to send one fragment of the model in each step, which
+        takes two round trips. With `outer="flat"`, `Workers.spmd` computes the gradient
+        meanwhile. Otherwise, the exchange is `dj.stream_changes`, for which CPUs wait.
       outer: The outer step. "adaptive" is the one above. "flat" is `dj.flat_exchange`,
         to which the warning above does not apply. For it, pass the optimizer that you
         have tuned on *one* worker, with its weight decay divided by the number of
@@ -106,15 +107,15 @@ def send_less(
 
     Returns:
       An optax optimizer. Its state adds three copies of the parameters in at least
-      float32, or five with `different_data`. Evaluate with `dj.eval_params`, and
-      monitor with `dj.diagnostics`. Its `update` does not accept `active`, nor
-      `worker_weight` if `different_data` is True.
+      float32, five with `different_data`, or two with the flat rule. Evaluate with
+      `dj.eval_params`, and monitor with `dj.diagnostics`. Its `update` does not accept
+      `active`, nor `worker_weight` if `different_data` is True.
 
     Raises:
       TypeError, ValueError: If an argument is invalid. The algorithm's `init` raises a
         ValueError if `optimizer` cannot work with averaging, as Prodigy cannot, or if
         `num_steps` is less than the period. With `streaming=True`, `num_steps` must
-        exceed the period, which the first `update` checks.
+        exceed the period, which the first `update` checks at the latest.
 
     Example:
       >>> import decentral_jax as dj, optax
@@ -131,12 +132,12 @@ def send_less(
     check_bool("streaming", streaming)
     check_choice("outer", outer, get_args(Outer))
     if outer == "flat":
-        if different_data or streaming:
+        if different_data:
             raise ValueError(
-                'outer="flat" works with neither different_data nor streaming: leave '
-                "out one of these arguments."
+                'outer="flat" does not work with different_data: leave out one of '
+                "these arguments."
             )
-        return with_flat_rule(local, ratio, num_steps, axis_name)
+        return with_flat_rule(local, ratio, num_steps, streaming, axis_name)
     if streaming:
         corrected = functools.partial(_correction, axis_name=axis_name)
         return streamed(

@@ -1,42 +1,96 @@
-"""`dj.send_less` with `outer="flat"`: chooses the period of `flat_exchange`."""
+"""`dj.send_less` with `outer="flat"`: chooses the period and the fragments."""
+
+import math
 
 import jax
 import numpy as np
 import optax
 
 from decentral_jax import transforms
-from decentral_jax._core.checks import check_trees, require_params
+from decentral_jax._core.checks import check_period, check_trees, require_params
 from decentral_jax._exchange.axis import AxisName
-from decentral_jax._rules.turns import entry_bits
-from decentral_jax.algorithms._send_less._period import period_for
+from decentral_jax._programs.overlap import mark_gradient
+from decentral_jax._rules.tile_fragments import Panels
+from decentral_jax._rules.turns import shortest_turns
+from decentral_jax.algorithms._send_less._period import (
+    all_reduce_bytes,
+    period_for,
+    too_short,
+)
 from decentral_jax.transforms._flat_exchange import exchanged_bytes
+from decentral_jax.transforms._flat_streaming import stream_flat_changes
 from decentral_jax.transforms._local_optimizer import Optimizer
+
+# Each fragment adds to the time that a step takes to compile.
+MOST_FRAGMENTS = 100
+# So many more bytes than the ratio allows do not lengthen the period by a whole step.
+TOLERANCE = 1.02
 
 
 def with_flat_rule(
-    local: Optimizer, ratio: float, num_steps: int | None, axis_name: AxisName
+    local: Optimizer,
+    ratio: float,
+    num_steps: int | None,
+    streaming: bool,
+    axis_name: AxisName,
 ) -> Optimizer:
     """Constructs the algorithm from checked arguments."""
+    exchange = _in_fragments if streaming else _as_a_whole
 
     def algorithm(params: optax.Params | None) -> Optimizer:
         params = require_params(params, "send_less")
         check_trees("params", params)
-        whole = sum(entry_bits(x) * np.size(x) for x in jax.tree.leaves(params)) / 8
-        # An all-reduce sends all entries twice: to be summed, and as their sum.
-        saving = 2 * whole / exchanged_bytes(params) if whole else 1.0
-        period = period_for(ratio, saving, num_steps)
-        exchange = transforms.flat_exchange(
-            period=period, num_steps=num_steps, axis_name=axis_name
-        )
-        averaging = transforms.average_parameters(
-            period=period, exchange=exchange, axis_name=axis_name
-        )
-        return optax.chain(local, averaging)
+        return optax.chain(local, exchange(params, ratio, num_steps, axis_name))
 
     def init_fn(params):
         return algorithm(params).init(params)
 
     def update_fn(updates, state, params=None, **extra_args):
+        if streaming:
+            mark_gradient(updates)
         return algorithm(params).update(updates, state, params, **extra_args)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def _as_a_whole(
+    params: optax.Params, ratio: float, num_steps: int | None, axis_name: AxisName
+) -> Optimizer:
+    whole = all_reduce_bytes(params)
+    saving = whole / exchanged_bytes(params) if whole else 1.0
+    period = period_for(ratio, saving, num_steps)
+    exchange = transforms.flat_exchange(
+        period=period, num_steps=num_steps, axis_name=axis_name
+    )
+    return transforms.average_parameters(
+        period=period, exchange=exchange, axis_name=axis_name
+    )
+
+
+def _in_fragments(
+    params: optax.Params, ratio: float, num_steps: int | None, axis_name: AxisName
+) -> Optimizer:
+    turns = flat_turns(params, ratio, num_steps)
+    if turns is None:
+        raise too_short(ratio, num_steps, lambda x: flat_turns(params, x, num_steps))
+    period, fragments = turns
+    return stream_flat_changes(
+        period=period, fragments=fragments, num_steps=num_steps, axis_name=axis_name
+    )
+
+
+def flat_turns(
+    params: optax.Params, ratio: float, num_steps: int | None = None
+) -> tuple[int, int] | None:
+    """Returns the period and the number of fragments; None if the run is too short."""
+    panels = Panels([*map(np.shape, jax.tree.leaves(params))])
+    budget = TOLERANCE * all_reduce_bytes(params) / ratio
+    shortest = math.ceil(panels.nbytes(1) / budget) if budget else 1
+    if shortest >= (num_steps or math.inf):
+        return None
+    period, fragments = shortest_turns(
+        lambda count: panels.nbytes(min(count, MOST_FRAGMENTS)),
+        budget,
+        check_period(shortest),
+    )
+    return (period, fragments) if period < (num_steps or math.inf) else None

@@ -1,6 +1,18 @@
 """The period with which `dj.send_less` reaches a ratio."""
 
 import math
+from collections.abc import Callable
+
+import jax
+import numpy as np
+import optax
+
+from decentral_jax._rules.turns import entry_bits
+
+
+def all_reduce_bytes(params: optax.Params) -> float:
+    """An all-reduce sends all entries twice: to be summed, and as their sum."""
+    return 2 * sum(entry_bits(x) * np.size(x) for x in jax.tree.leaves(params)) / 8
 
 
 def period_for(ratio: float, saving: float, num_steps: int | None) -> int:
@@ -13,3 +25,17 @@ def period_for(ratio: float, saving: float, num_steps: int | None) -> int:
             f"{int(num_steps * saving)}, or train longer."
         )
     return period
+
+
+def too_short(
+    ratio: float, num_steps: int | None, turns_for: Callable[[float], object]
+) -> ValueError:
+    """Returns the error for a streamed run. `turns_for` is None at too high a ratio."""
+    lower = math.floor(0.9 * ratio)
+    while lower >= 1 and turns_for(lower) is None:
+        lower = math.floor(0.9 * lower)
+    remedy = f"pass ratio={lower}, or train longer." if lower else "train longer."
+    return ValueError(
+        f"with ratio={ratio:g}, a run of num_steps={num_steps} ends before the "
+        f"workers have exchanged the whole model: {remedy}"
+    )

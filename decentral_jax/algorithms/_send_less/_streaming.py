@@ -5,13 +5,13 @@ import math
 from collections.abc import Callable
 
 import jax
-import jax.numpy as jnp
 import optax
 
 from decentral_jax import transforms
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._rules.block_rule import Rule
-from decentral_jax._rules.turns import entry_bits, fitting_turns
+from decentral_jax._rules.turns import fitting_turns
+from decentral_jax.algorithms._send_less._period import all_reduce_bytes, too_short
 from decentral_jax.algorithms._send_less._shortened_steps import ShortenedSteps
 from decentral_jax.transforms._adaptive_momentum import clip_agreement
 from decentral_jax.transforms._changed_period import with_summed_steps
@@ -65,9 +65,7 @@ def streamed(
         if num_steps is not None and shortest >= num_steps:
             return None
         leaves = jax.tree.leaves(params)
-        whole = sum(entry_bits(x) * jnp.size(x) for x in leaves) / 8
-        # An all-reduce sends all entries twice: to be summed, and as their sum.
-        budget = 2 * whole / ratio / (1 if correction is None else 2)
+        budget = all_reduce_bytes(params) / ratio / (1 if correction is None else 2)
         period, fragments = fitting_turns(leaves, num_workers, budget, shortest)
         return (period, fragments) if period < (num_steps or math.inf) else None
 
@@ -81,11 +79,8 @@ def streamed(
         num_workers = WorkerAxis.bind(axis_name).size
         turns = turns_for(params, num_workers, ratio)
         if turns is None:
-            raise ValueError(
-                f"with ratio={ratio:g}, a run of num_steps={num_steps} ends before the "
-                "workers have exchanged the whole model: "
-                + _remedy(ratio, functools.partial(turns_for, params, num_workers))
-            )
+            fitting = functools.partial(turns_for, params, num_workers)
+            raise too_short(ratio, num_steps, fitting)
         period, fragments = turns
         exchange = transforms.stream_changes(
             period=period, fragments=fragments, num_steps=num_steps, axis_name=axis_name
@@ -97,11 +92,3 @@ def streamed(
         return update(updates, state, params, **extra_args)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
-
-
-def _remedy(ratio: float, turns_for: Callable[[float], object]) -> str:
-    """Returns what to do about a run that is too short for its ratio."""
-    while (ratio := math.floor(0.9 * ratio)) >= 1:
-        if turns_for(ratio) is not None:
-            return f"pass ratio={ratio}, or train longer."
-    return "train longer."

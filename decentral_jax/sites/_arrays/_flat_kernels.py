@@ -104,7 +104,11 @@ def outer_step(
     """Returns the next params and momentum, and sums for the mean agreement."""
     bands, height, across, width = params.shape
     take_step = functools.partial(
-        rule.outer_step, rule=numbers, steps=steps, remaining=remaining
+        rule.outer_step,
+        rule=numbers,
+        steps=steps,
+        remaining=remaining,
+        negligible=0.0,  # as in all runs of format 3
     )
     step, momentum = (
         x.reshape(bands, across, height, width).swapaxes(1, 2)

@@ -1,0 +1,48 @@
+"""The shapes of the parameters of well-known models."""
+
+Shapes = list[tuple[int, ...]]
+
+LLAMA_WIDTH = 2048
+LLAMA_KEYS = 512
+LLAMA_LAYERS = 16
+
+
+def llama() -> Shapes:
+    """Returns those of Llama 3.2 with 1.2 billion parameters."""
+    width = LLAMA_WIDTH
+    attention = 2 * [(width, width), (width, LLAMA_KEYS)]
+    dense = [(width, 4 * width), (width, 4 * width), (4 * width, width)]
+    layer = [(width,), *attention, (width,), *dense]
+    return [(128_256, width), *LLAMA_LAYERS * layer, (width,)]
+
+
+def adapters(rank: int = 8) -> Shapes:
+    """Returns those of adapters on that model's queries and values."""
+    down = LLAMA_WIDTH, rank
+    return LLAMA_LAYERS * [down, (rank, LLAMA_WIDTH), down, (rank, LLAMA_KEYS)]
+
+
+def resnet() -> Shapes:
+    """Returns those of ResNet-50, with the channels last."""
+
+    def normalized(size: int, inputs: int, outputs: int) -> Shapes:
+        return [(size, size, inputs, outputs), (outputs,), (outputs,)]
+
+    inputs = 64
+    shapes = normalized(7, 3, inputs)
+    for width, blocks in (64, 3), (128, 4), (256, 6), (512, 3):
+        shapes += normalized(1, inputs, 4 * width)  # the shortcut
+        for _ in range(blocks):
+            shapes += normalized(1, inputs, width)
+            shapes += normalized(3, width, width)
+            shapes += normalized(1, width, 4 * width)
+            inputs = 4 * width
+    return [*shapes, (inputs, 1000), (1000,)]
+
+
+MODELS = {
+    "llama": llama(),
+    "resnet": resnet(),
+    "resnet-channels-first": [shape[::-1] for shape in resnet()],
+    "adapters": adapters(),
+}
