@@ -19,16 +19,18 @@ from decentral_jax._core.checks import warn_once
 from decentral_jax._core.jax_private import inside_jit
 from decentral_jax._core.nnx import first_tie, tie_in_modules, variables_of
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._programs.overlap import CutStep, has_marks
 from decentral_jax.processes._agreement import agree
 from decentral_jax.processes._watch import calls
 from decentral_jax.workers._arguments import Arguments
 from decentral_jax.workers._in_place import InPlace
 from decentral_jax.workers._objects import Call, Objects, unflattened
+from decentral_jax.workers._overlap import OVERLAP_OPTIONS, ThreePrograms
 from decentral_jax.workers._references import objects_of, with_objects
 from decentral_jax.workers._specialize import Specializer, remember
 from decentral_jax.workers._stages import InPlaceStage
 from decentral_jax.workers._starts import Starts
-from decentral_jax.workers._tracing import trace_one_worker
+from decentral_jax.workers._tracing import OneWorker, trace_one_worker
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -42,7 +44,8 @@ class _Program(NamedTuple):
 
     jitted: Wrapped
     counters: Mapping[int, int | None]  # known integers among the results, by position
-    key: Hashable  # differs between programs, and between types of arguments
+    setting: tuple[Any, ...]  # the arguments of `Spmd._compiled`
+    types: Hashable  # of the arguments
     is_traced: bool  # whether the call is part of a computation that JAX traces
 
 
@@ -59,7 +62,7 @@ class Spmd(Generic[P, R]):
     - With several processes, the first call with arguments of new types compares the
       lowered program with those of the other processes. A different topology, option,
       or version in one process would result in another program, whose collectives would
-      hang.
+      hang. That call also finds messages that can overlap; see `_overlap`.
 
     Attributes that this class does not define are those of the jitted function. The
     `options` of XLA do not apply inside another `jax.jit`, which does not allow them.
@@ -88,6 +91,8 @@ class Spmd(Generic[P, R]):
         self._chooses = specialize or self._splits_results or self._has_processes
         self._objects = Objects(arguments.static_places)
         self._compared: set[Hashable] = set()
+        self._marked: set[Hashable] = set()  # types whose messages can overlap
+        self._cut: dict[Hashable, ThreePrograms | None] = {}  # by those types
         self._jitted: dict[Hashable, Wrapped] = {}
         self._nested = self._compiled(())
         self._general = self._compiled(options)
@@ -185,18 +190,26 @@ class Spmd(Generic[P, R]):
             )
         key = () if inside_jit() else self._options, shardings, run
         jitted = self._compiled(*key)
-        return _Program(jitted, counters, (key, types), is_traced)
+        return _Program(jitted, counters, key, types, is_traced)
 
-    def _trace(self, args: Any, kwargs: Any) -> Any:
-        """Traces one worker's program, in the layout in which it runs."""
+    def _trace(
+        self, args: Any, kwargs: Any, then: Callable[..., Any] | None = None
+    ) -> Any:
+        """Traces one worker's program, in the layout in which it runs.
+
+        Returns it, or what `then` makes of it and its arguments in that layout.
+        """
         own, shared, static = self._arguments.separate(*unflattened(args, kwargs))
         self._arguments.check(own, shared)
         setting = self._arguments, self._donate_argnums, self._in_place, static
         found = []
 
         def one_worker(own, shared):
-            found.append(trace_one_worker(*setting, own, shared))
-            self._starts.note(found[0], own)
+            traced = trace_one_worker(*setting, own, shared)
+            self._starts.note(traced, own)
+            found.append(
+                then(traced, jax.tree.leaves((own, shared))) if then else traced
+            )
 
         jax.eval_shape(self._layout.map(one_worker), own, shared)
         return found[0]
@@ -204,24 +217,57 @@ class Spmd(Generic[P, R]):
     def _run(self, program: _Program, args: Any, kwargs: Any) -> Any:
         """Runs a program, after a comparison with those of the other processes."""
         name = getattr(program.jitted, "__name__", "function")
-        if self._has_processes and program.key not in self._compared:
+        key = program.setting, program.types
+        if self._has_processes and key not in self._compared:
             calls.prepares = True
             try:
-                text = program.jitted.lower(*args, **kwargs).as_text().encode()
+                traced = program.jitted.trace(*args, **kwargs)
+                if has_marks(traced.jaxpr.eqns):
+                    self._marked.add(program.types)
+                text = traced.lower().as_text().encode()
                 agree(f"the program of {name}", hashlib.sha256(text).hexdigest())
             finally:
                 calls.prepares = False
-            self._compared.add(program.key)
+            self._compared.add(key)
         self._compare_starts(program.jitted, args, kwargs)
         # While being traced, the function does not run.
         if program.is_traced or not self._has_processes:
             results = program.jitted(*args, **kwargs)
         else:
             with calls(name):
-                results = program.jitted(*args, **kwargs)
+                results = self._overlapping(program, args, kwargs)(*args, **kwargs)
             calls.returned(results)
         remember(results, program.counters)
         return results
+
+    def _overlapping(
+        self, program: _Program, args: Any, kwargs: Any
+    ) -> Callable[..., Any]:
+        """Returns a program as it runs in several processes."""
+        if not self._marked or program.types not in self._marked or inside_jit():
+            return program.jitted
+        platform = self._layout.mesh.devices.flat[0].platform
+        if platform != "cpu":
+            options, *others = program.setting
+            options = OVERLAP_OPTIONS.get(platform, {}) | dict(options)
+            return self._compiled(tuple(options.items()), *others)
+        # XLA runs programs of several local devices one after the other.
+        if self._layout.inner or len(self._layout.mesh.local_devices) > 1:
+            return program.jitted
+        if program.types not in self._cut:
+            self._cut[program.types] = self._trace(args, kwargs, self._in_three)
+        return self._cut[program.types] or program.jitted
+
+    def _in_three(self, traced: OneWorker, leaves: list[Any]) -> ThreePrograms | None:
+        def jit(run: Callable[..., PyTree], donates: bool) -> Wrapped:
+            donated = self._donate_argnums if donates else ()
+            setting = self._arguments, donated, self._in_place, self._starts
+            return _all_workers(*setting, self._options, run=run)
+
+        step = CutStep(traced.closed, leaves)
+        if not step.can_overlap:
+            return None
+        return ThreePrograms(step, traced.structure, jit, self._arguments.static_places)
 
     def __getattr__(self, name: str) -> Any:
         if name not in ("lower", "trace", "eval_shape"):
@@ -286,21 +332,25 @@ def _all_workers(
     starts: Starts,
     options: tuple[tuple[str, Any], ...],
     shardings: tuple[Any, ...] = (),
-    run: Callable[[PyTree, PyTree], PyTree] | None = None,
+    run: Callable[..., PyTree] | None = None,
 ) -> Wrapped:
     """Returns the jitted function of all workers.
 
     Results are split like the workers' own arguments, of which `shardings` has one
     entry per leaf; if empty, XLA chooses. `run` is one worker's program, a function of
     the own and the shared arguments. If None, the function is traced and checked, and
-    `starts` receives its program.
+    `starts` receives its program. A call may pass further trees with worker axes for
+    `run`, as `_handed`.
     """
 
     @functools.wraps(arguments.fn)
-    def all_workers(*args, **kwargs):
+    def all_workers(*args, _handed=(), **kwargs):
         own, shared, static = arguments.separate(*unflattened(args, kwargs))
 
-        def one_worker(own, shared):
+        def one_worker(mapped, shared):
+            own, *handed = mapped
+            if run is not None:
+                return run(own, shared, *handed)
             setting = arguments, donate_argnums, in_place, static
             traced = trace_one_worker(*setting, own, shared)
             starts.note(traced, own)
@@ -308,7 +358,7 @@ def _all_workers(
 
         if run is None:
             arguments.check(own, shared)
-        results = arguments.layout.map(run or one_worker)(own, shared)
+        results = arguments.layout.map(one_worker)((own, *_handed), shared)
         if isinstance(results, InPlace):
             results = results.with_one_shared_copy(len(arguments.layout.shape))
         if not shardings:
