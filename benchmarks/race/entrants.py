@@ -107,7 +107,7 @@ ENTRANTS = {
     ),
     "send_less": Entrant(
         "send_less",
-        FLAT | {"steps": 1050, "ratio": 200},
+        FLAT | {"steps": 1050, "ratio": 200, "streaming": False, "muon": False},
         narrow={},
         fast={"steps": 800, "ratio": 30},
     ),

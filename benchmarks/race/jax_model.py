@@ -11,6 +11,7 @@ from benchmarks.race.task import B2, LARGEST_NORM, Task
 from experiments.quality.data import VOCABULARY
 from experiments.quality.training import loss_of
 from experiments.training.models import Transformer
+from experiments.training.optimizers import muon
 
 CLIP = optax.clip_by_global_norm(LARGEST_NORM)
 
@@ -31,14 +32,22 @@ def adamw(rate: optax.ScalarOrSchedule, decay: float) -> optax.GradientTransform
     return optax.adamw(rate, b2=B2, weight_decay=decay)
 
 
+def optimizer_of(
+    rate: optax.Schedule, settings: dict[str, Any]
+) -> optax.GradientTransformation:
+    """Constructs AdamW or Muon."""
+    return (muon if settings.get("muon") else adamw)(rate, settings["decay"])
+
+
 def send_less(
     optimizer: optax.GradientTransformation, settings: dict[str, Any]
 ) -> optax.GradientTransformation:
-    """Wraps `adamw`, with the clipping in front, as the manual says."""
+    """Wraps an optimizer, with the clipping in front, as the manual says."""
     algorithm = dj.send_less(
         optimizer,
         ratio=settings["ratio"],
         num_steps=settings["steps"],
         outer=settings["outer"],
+        streaming=settings["streaming"],
     )
     return optax.chain(CLIP, algorithm)

@@ -8,7 +8,7 @@ import jax
 import optax
 
 import decentral_jax as dj
-from benchmarks.race.jax_model import CLIP, adamw, loss_fn, send_less
+from benchmarks.race.jax_model import CLIP, adamw, loss_fn, optimizer_of, send_less
 from benchmarks.race.machine import LONGEST_START, Machine
 from experiments.quality.training import schedule
 
@@ -66,9 +66,7 @@ def one_job(machine: Machine) -> None:
     workers = dj.Workers(count)
     settings = machine.settings
     steps = settings["steps"]
-    tx = send_less(
-        adamw(schedule(settings["rate"], steps), settings["decay"]), settings
-    )
+    tx = send_less(optimizer_of(schedule(settings["rate"], steps), settings), settings)
     costs = dj.communication_costs(tx, machine.first, axis_sizes={"workers": count})
     gradient = workers.spmd(jax.grad(functools.partial(loss_fn, machine.task)))
 

@@ -13,11 +13,10 @@ import optax
 
 import decentral_jax as dj
 from benchmarks.race.entrants import ALONE
-from benchmarks.race.jax_model import CLIP, adamw, model_of, send_less
+from benchmarks.race.jax_model import CLIP, model_of, optimizer_of, send_less
 from benchmarks.race.task import CONTEXT, MACHINES, MOST_STEPS, Task
 from experiments.quality import data, tasks
 from experiments.quality.training import trainer
-from experiments.training.optimizers import muon
 
 
 @functools.cache
@@ -63,7 +62,7 @@ def simulate(
         return np.reshape(inputs, shape), np.reshape(labels, shape)
 
     def optimizer(rate: optax.Schedule) -> optax.GradientTransformation:
-        return muon(rate) if settings.get("muon") else adamw(rate, settings["decay"])
+        return optimizer_of(rate, settings)
 
     text = single._replace(batches=accumulated)
     updates = settings["steps"] // count

@@ -12,7 +12,6 @@ import os
 
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 
-import argparse
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +33,8 @@ from experiments.training.resuming import Memory
 SHOWN_COMMAND = "python -m experiments.quality.flat_fine_tuning --text FILE"
 WORKERS, BATCH, LENGTH, RANK = 4, 2, 32, 8
 RATIO = 200
+STEPS = 140
+ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 TEST_WINDOWS = 128
 TABLE = "word_embeddings.weight"
 ADAPTED = "attention.self.query.weight", "attention.self.value.weight"
@@ -98,16 +99,18 @@ def in_windows(tokens: np.ndarray, labels: np.ndarray) -> Data:
     return Data(batches, examples(test))
 
 
-def comparisons(options: argparse.Namespace) -> dict[str, worth.Comparison]:
+def comparisons(
+    file: Path, kinds: list[str], steps: int = STEPS, encoder: str = ENCODER
+) -> dict[str, worth.Comparison]:
     """Returns the comparison of each kind of fine-tuning."""
-    model, tokenizer, *_ = encoders.load(options.model)
+    model, tokenizer, *_ = encoders.load(encoder)
     tokenizer.no_truncation()
-    text = dj.data.read_text(options.text)
+    text = dj.data.read_text(file)
     encoding = tokenizer.encode(text, add_special_tokens=False)
     used, tokens = np.unique(encoding.ids, return_inverse=True)
     capitals = np.array([text[start].isupper() for start, _ in encoding.offsets])
     data = in_windows(tokens, capitals)
-    flat = worth.flat_job(RATIO, options.steps)
+    flat = worth.flat_job(RATIO, steps)
     contenders = {
         "flat, rate of one": worth.Contender(flat, WORKERS, True, rate="one"),
         "send_less": worth.Contender(Method("send_less", RATIO), WORKERS, True),
@@ -120,14 +123,14 @@ def comparisons(options: argparse.Namespace) -> dict[str, worth.Comparison]:
                 lambda *_: data,
                 optimizers.adamw,
                 RATES[kind],
-                options.steps,
+                steps,
                 WORKERS,
             ),
             contenders,
             counts=(1, 2, WORKERS),
             pretrained=first_variables(model, used, kind),
         )
-        for kind in options.kinds
+        for kind in kinds
     }
 
 
@@ -136,14 +139,15 @@ def main() -> None:
     parser = command.parser(__doc__)
     add = parser.add_argument
     add("--text", type=Path, required=True, help="text to train on")
-    add("--model", default="sentence-transformers/all-MiniLM-L6-v2", help="or a folder")
+    add("--model", default=ENCODER, help="or a folder")
     add("--kinds", nargs="+", choices=RATES, default=list(RATES))
-    add("--steps", type=int, default=140)
+    add("--steps", type=int, default=STEPS)
     add("--out", type=Path, default=Path("results/flat_fine_tuning"))
     add("--write", type=Path, help="folder of pages to put the tables in")
     options = parser.parse_args()
     memory, results = Memory(options.out / "runs", resume=True), {}
-    for kind, comparison in comparisons(options).items():
+    compared = comparisons(options.text, options.kinds, options.steps, options.model)
+    for kind, comparison in compared.items():
         name = f"{kind}, {options.steps} steps of {options.model} on {options.text}"
         results[kind] = worth.measure(
             name, comparison, Folders(Path(), Path()), 1, memory, print

@@ -11,7 +11,9 @@ def adamw(rate: optax.Schedule, b2: float = 0.999) -> optax.GradientTransformati
     return _clipped(optax.adamw(rate, b2=b2, weight_decay=WEIGHT_DECAY))
 
 
-def muon(rate: optax.Schedule) -> optax.GradientTransformation:
+def muon(
+    rate: optax.Schedule, decay: float = WEIGHT_DECAY
+) -> optax.GradientTransformation:
     """Constructs Muon for a language model, with clipped gradients."""
 
     def matrices(params):
@@ -28,8 +30,8 @@ def muon(rate: optax.Schedule) -> optax.GradientTransformation:
     return _clipped(
         optax.contrib.muon(
             rate,
-            weight_decay=WEIGHT_DECAY,
-            adam_weight_decay=WEIGHT_DECAY,
+            weight_decay=decay,
+            adam_weight_decay=decay,
             muon_weight_dimension_numbers=matrices,
             consistent_rms=0.2,
         )
