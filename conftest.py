@@ -39,6 +39,8 @@ os.environ.setdefault("MPLBACKEND", "Agg")
 os.environ["STORAGE_EMULATOR_HOST"] = "http://127.0.0.1:9"
 os.environ["NO_GCE_CHECK"] = "true"
 os.environ["GCSFS_EXPERIMENTAL_ZB_HNS_SUPPORT"] = "false"
+# At their default priority, the actors of Ray starve beside other tests.
+os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
 # Without files of bytecode, each process that a test starts compiles its imports again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
