@@ -164,6 +164,10 @@ REPLACED = {
     "dj.asynchronous(optax.sgd(0.1), trace)": ("undone", "undone"),
     "dj.cser(0.1, compressor)": ("kept", "undone"),
     "dj.sparta(0.1, compressor)": ("kept", "undone"),
+    'dj.send_less(0.1, ratio=2, num_steps=15, outer="flat", streaming=True)': (
+        "mostly kept",
+        "mostly kept",
+    ),
 }
 
 

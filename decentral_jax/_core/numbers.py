@@ -74,11 +74,10 @@ def starting_copy(
 
     def take(z, p):
         dtype = jnp.result_type(p)
-        new = jnp.asarray(p, z.dtype)
-        is_taken = (
-            is_first if dtype == z.dtype else is_first & (rounded_like(z, p) != new)
-        )
-        return lax.select(is_taken, new, z)
+        is_taken = is_first
+        if dtype != z.dtype:
+            is_taken &= rounded_like(z, p).astype(dtype) != p
+        return lax.select(is_taken, jnp.asarray(p, z.dtype), z)
 
     return jax.tree.map(take, copy, params)
 

@@ -91,7 +91,8 @@ def outcome(run):
     change = (run(noise(), shifted=MIDDLE).last - run(noise()).last).mean()
     if change > 1.2:
         return "amplified"
-    return {0.0: "undone", 1.0: "kept"}.get(round(change, 1), f"times {change}")
+    names = {0.0: "undone", 0.9: "mostly kept", 1.0: "kept"}
+    return names.get(round(change, 1), f"times {change}")
 
 
 @pytest.fixture

@@ -26,6 +26,7 @@ def test_the_pages_show_the_tables_of_all_runs():
     expected |= {("race", x) for x in ("headline", "heats", "planner", "held_out")}
     expected |= {("fine-tuning", "worth")}
     expected |= {("flat-fine-tuning", x) for x in ("all_reduces", "worth")}
+    expected.add(("flat-fragments", "losses"))
     found = [(name, table) for name, table, _ in TABLES.findall(text)]
     assert sorted(found) == sorted(expected)
     assert len(found) == text.count("<!-- table: ")

@@ -57,5 +57,5 @@ def test_the_whole_check_passes(processes, mark):
     words = [sys.executable, *launch, "-m", "decentral_jax", "check"]
     done = subprocess.run(words, capture_output=True, text=True, timeout=200)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.count(mark) == 11
+    assert done.stdout.count(mark) == 12
     assert done.stdout.count("as in plain JAX") == done.stdout.count("overlap: ") == 1

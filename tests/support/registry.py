@@ -71,7 +71,7 @@ class Algorithm(NamedTuple):
     # Calls of `update` per step of the optimizer, whose schedules count its own steps
     calls: int = 1
     # What becomes of a change that a program makes to float32 parameters during a run:
-    # "kept", "undone", or "amplified"
+    # "kept", "mostly kept", "undone", or "amplified"
     replaced: str = "kept"
     # Whether equal models stay equal without gradients. If not, only their mean stays.
     rests: bool = True
@@ -838,7 +838,13 @@ ALGORITHMS = {
         4, [3], 22, finds_optimum=False, joins_leaves=True, sent=(0, TILE)
     ),
     "send_less_flat_streaming": _flat(
-        2, [2, 2], 22, True, finds_optimum=False, joins_leaves=True, sent=(TILE,)
+        2,
+        [2, 2],
+        15,
+        True,
+        finds_optimum=False,
+        joins_leaves=True,
+        sent=(TILE,),
     ),
     "mll_sgd": _mll({"hub": 4, "worker": 2}, dj.topology.path(4), None, 0.7, 2, 3),
     "mll_sgd_uneven": _mll(
@@ -908,6 +914,7 @@ _mark(
     *("diloco", "diloco_fragments", "diloco_streaming", "noloco", "noloco_streaming"),
     replaced="amplified",
 )
+_mark("send_less_flat_streaming", replaced="mostly kept")
 # Public models start at 0, and each worker rounds its own at random.
 _mark("choco_sgd_quantize", rests=False)
 _mark(
