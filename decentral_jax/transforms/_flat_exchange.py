@@ -116,7 +116,9 @@ def flat_exchange(
                 *model, move, rule.Rule(), steps=period, remaining=remaining
             )
 
-        models = axis.varying([*zip(common, tiles.cut(state.momentum), strict=True)])
+        # The momentum is cut only now, into the memory that the differences have had.
+        means, momentum = lax.optimization_barrier((means, state.momentum))
+        models = axis.varying([*zip(common, tiles.cut(momentum), strict=True)])
         results = [*map(functools.partial(overwrite_tiles, step), models, means)]
         updates = tiles.join([step for step, _ in results], updates)
         momentum = tiles.join([momentum for _, momentum in results], state.momentum)
