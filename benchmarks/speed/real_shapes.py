@@ -40,7 +40,7 @@ def temporary_copies(tx: optax.GradientTransformation, shapes: Shapes) -> float:
 
 def saving_and_period(
     tx: optax.GradientTransformation, shapes: Shapes
-) -> tuple[float, int]:
+) -> tuple[float, int | None]:
     """Returns the bytes of an all-reduce divided by its own, and its period."""
     params = [jax.ShapeDtypeStruct(shape, "float32") for shape in shapes]
     costs = dj.communication_costs(tx, params, axis_sizes={"workers": WORKERS})
@@ -50,7 +50,8 @@ def saving_and_period(
 
 def flat_period(shapes: Shapes, ratio: float) -> int:
     """Returns the period of the flat rule in fragments."""
-    turns = flat_turns([jax.ShapeDtypeStruct(x, "float32") for x in shapes], ratio)
+    params: Any = [jax.ShapeDtypeStruct(x, "float32") for x in shapes]
+    turns = flat_turns(params, ratio)
     assert turns
     return turns[0]
 

@@ -30,11 +30,11 @@ class Box(NamedTuple):
         """The rows of all its tiles."""
         return self.height * math.prod(map(len, self.grid))
 
-    def read(self, leaf: jax.Array) -> jax.Array:
+    def take(self, leaf: jax.Array) -> jax.Array:
         """Returns its entries of a leaf, as the leaf stores them."""
         return lax.slice(jnp.reshape(leaf, self.matrices.stored_shape), *self._corners)
 
-    def write(self, leaf: jax.Array, entries: jax.Array) -> jax.Array:
+    def put(self, leaf: jax.Array, entries: jax.Array) -> jax.Array:
         """Returns a leaf with other entries in this box."""
         entries = entries.astype(leaf.dtype)
         if entries.size < leaf.size:

@@ -126,7 +126,7 @@ def _read(
     padding = jnp.zeros((rows - sum(box.rows for box in boxes), width), like.dtype)
 
     def entries(leaves: Sequence[jax.Array]) -> list[jax.Array]:
-        return [box.read(leaves[box.leaf]) for box in boxes]
+        return [box.take(leaves[box.leaf]) for box in boxes]
 
     def joined(parts: Sequence[jax.Array]) -> jax.Array:
         arrays = [x.astype(like.dtype) for x in map(Box.to_rows, boxes, parts)]
@@ -153,11 +153,11 @@ def _adopt(
             box.from_rows(x[start : start + box.rows]) for x in new_rows
         )
         start += box.rows
-        own = wide(box.read(params[box.leaf]))
-        step = wide(box.read(leaves[box.leaf][-1]))
+        own = wide(box.take(params[box.leaf]))
+        step = wide(box.take(leaves[box.leaf][-1]))
         update = common.astype(own.dtype) - own + kept_share(num_workers) * step
         new = common, momentum, update
-        leaves[box.leaf] = tuple(map(box.write, leaves[box.leaf], new))
+        leaves[box.leaf] = tuple(map(box.put, leaves[box.leaf], new))
     return leaves
 
 

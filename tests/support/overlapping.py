@@ -19,7 +19,6 @@ import decentral_jax as dj
 from decentral_jax.transforms import _flat_streaming
 
 LONGEST_WAIT = 300  # seconds
-folder, num_workers = Path(sys.argv[1]), int(sys.argv[2])
 is_gated = False
 
 
@@ -64,34 +63,40 @@ def first_objects():
     return workers.replicate((model, nnx.Optimizer(model, tx, wrt=nnx.Param)))
 
 
-dj.initialize()
-_flat_streaming.send_to_mergers = gated_send
-workers = dj.Workers(num_workers)
-tx = optax.chain(
-    optax.clip_by_global_norm(1.0),
-    dj.send_less(
-        optax.sgd(0.1, 0.9), ratio=15, num_steps=9, outer="flat", streaming=True
-    ),
-)
-step = workers.spmd(
-    train_step, (0, 1), in_place=True, shared_argnames="scale", static_argnames="power"
-)
-batch = workers.shard(
-    np.random.default_rng(0).standard_normal((num_workers, 4, 32), "f")
-)
-cut, whole = first_objects(), first_objects()
-one_program = step.lower(*whole, batch, 0.5, 4).compile()
-for number in range(4):
-    expected = workers.gather(one_program(*whole, batch, 0.5))
-    donated = jax.tree.leaves(cut[1].opt_state)[0]
-    is_gated = number == 3  # every third step sends
-    np.testing.assert_allclose(
-        workers.gather(step(*cut, batch, 0.5, 4)), expected, 1e-4
+if __name__ == "__main__":
+    folder, num_workers = Path(sys.argv[1]), int(sys.argv[2])
+    dj.initialize()
+    _flat_streaming.send_to_mergers = gated_send
+    workers = dj.Workers(num_workers)
+    tx = optax.chain(
+        optax.clip_by_global_norm(1.0),
+        dj.send_less(
+            optax.sgd(0.1, 0.9), ratio=15, num_steps=9, outer="flat", streaming=True
+        ),
     )
-    assert donated.is_deleted()
-assert (folder / "arrived").exists()
-for pair in zip(
-    *(workers.gather(jax.tree.leaves(x)) for x in (cut, whole)), strict=True
-):
-    np.testing.assert_allclose(*pair, atol=1e-4)
-print("overlaps")
+    step = workers.spmd(
+        train_step,
+        (0, 1),
+        in_place=True,
+        shared_argnames="scale",
+        static_argnames="power",
+    )
+    batch = workers.shard(
+        np.random.default_rng(0).standard_normal((num_workers, 4, 32), "f")
+    )
+    cut, whole = first_objects(), first_objects()
+    one_program = step.lower(*whole, batch, 0.5, 4).compile()
+    for number in range(4):
+        expected = workers.gather(one_program(*whole, batch, 0.5))
+        donated = jax.tree.leaves(cut[1].opt_state)[0]
+        is_gated = number == 3  # every third step sends
+        np.testing.assert_allclose(
+            workers.gather(step(*cut, batch, 0.5, 4)), expected, 1e-4
+        )
+        assert donated.is_deleted()
+    assert (folder / "arrived").exists()
+    for pair in zip(
+        *(workers.gather(jax.tree.leaves(x)) for x in (cut, whole)), strict=True
+    ):
+        np.testing.assert_allclose(*pair, atol=1e-4)
+    print("overlaps")

@@ -108,10 +108,10 @@ def test_fragments_hold_the_tiles_of_the_reference(seed):
     def cut_and_joined(leaves):
         fragments, joined = [], [*map(jnp.zeros_like, leaves)]
         for boxes in filter(None, Panels(shapes).divided(5)):
-            rows = [box.to_rows(box.read(leaves[box.leaf])) for box in boxes]
+            rows = [box.to_rows(box.take(leaves[box.leaf])) for box in boxes]
             fragments.append(jnp.concatenate(rows))
             for box, own in zip(boxes, rows, strict=True):
-                joined[box.leaf] = box.write(joined[box.leaf], box.from_rows(own))
+                joined[box.leaf] = box.put(joined[box.leaf], box.from_rows(own))
         return fragments, joined
 
     fragments = filter(None, reference.fragments_of(shapes, 5, 1)[0])

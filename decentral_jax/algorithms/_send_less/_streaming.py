@@ -65,7 +65,7 @@ def streamed(
         if num_steps is not None and shortest >= num_steps:
             return None
         leaves = jax.tree.leaves(params)
-        budget = all_reduce_bytes(params) / ratio / (1 if correction is None else 2)
+        budget = all_reduce_bytes(leaves) / ratio / (1 if correction is None else 2)
         period, fragments = fitting_turns(leaves, num_workers, budget, shortest)
         return (period, fragments) if period < (num_steps or math.inf) else None
 
