@@ -160,3 +160,15 @@ def test_a_diverged_site_leaves_the_model_sound(tmp_path):
         params = site.sync(site.params + np.nan)
         assert site.has_diverged
         assert not jax.device_get(site.finish(params)).any()
+
+
+@pytest.mark.slow
+def test_a_site_ignores_a_precision_that_only_gpus_have(tmp_path):
+    # A context would not reach the site's threads.
+    jax.config.update("jax_default_matmul_precision", "TF32_TF32_F32")
+    try:
+        with Site(ZEROS, tmp_path, num_steps=1) as site:
+            model = site.finish(site.sync(site.params + 1))
+    finally:
+        jax.config.update("jax_default_matmul_precision", None)
+    np.testing.assert_allclose(model, 1, rtol=0.01)

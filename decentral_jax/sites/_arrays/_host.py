@@ -31,6 +31,11 @@ def cpu() -> Any:
 
 @contextlib.contextmanager
 def on_host() -> Iterator[None]:
-    """Computes on the CPU, also where the user has set a mesh or a transfer guard."""
-    with jax.set_mesh(None), jax.default_device(cpu()), jax.transfer_guard("allow"):
+    """Computes on the CPU, whatever mesh, transfer guard, or precision is set."""
+    with (
+        jax.set_mesh(None),
+        jax.default_device(cpu()),
+        jax.transfer_guard("allow"),
+        jax.default_matmul_precision("highest"),
+    ):
         yield
