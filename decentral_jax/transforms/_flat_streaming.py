@@ -30,7 +30,8 @@ from decentral_jax.transforms._streaming import (
 
 # Workers merge whole panels if that adds at most this share of empty ones.
 MOST_EMPTY_PANELS = 1 / 16
-RULE = rule.Rule()
+# Tuned on the race's task, where the default needs 8% more steps with AdamW.
+RULE = rule.Rule(reach=4.5)
 
 
 class _Fragment(NamedTuple):

@@ -56,8 +56,8 @@ def turn_and_growth(z, x):
     return turn, sign * np.linalg.norm(new) - np.linalg.norm(old)
 
 
-def gain(rho):
-    return min(3 / math.sqrt(rho), 2 / rho - 1)
+def gain(rho, reach=3):
+    return min(reach / math.sqrt(rho), 2 / rho - 1)
 
 
 def exchange(z, m, models, shares, width, period, remaining):
@@ -78,11 +78,11 @@ def exchange(z, m, models, shares, width, period, remaining):
     return z, m, rho if q.any() else None
 
 
-def outer_step(z, m, q, growth, rho, period, remaining):
+def outer_step(z, m, q, growth, rho, period, remaining, reach=3):
     """The next common rows, and their momentum."""
-    at_once, a = max(0.3 * gain(rho), 1), min(period / 160, 1 / 5)
+    at_once, a = max(0.3 * gain(rho, reach), 1), min(period / 160, 1 / 5)
     phi = np.clip(a * remaining / (2 * period), 0, 1)
-    m = (1 - a) * m + a / period * (gain(rho) - at_once) * q
+    m = (1 - a) * m + a / period * (gain(rho, reach) - at_once) * q
     z = z.copy()
     for row, step, more in zip(z, at_once * q + phi * period * m, growth, strict=True):
         moves = step != 0 if step.any() else np.full(len(row), True)

@@ -8,6 +8,8 @@ from .compression import cast_bfloat16
 from .flat import flat, gain, outer_step, turn_and_growth
 from .streaming import two_bits
 
+REACH = 4.5
+
 
 def matrices_of(leaf):
     leaf = np.atleast_2d(leaf.squeeze())
@@ -76,7 +78,7 @@ def merged(z, models, shares, mergers, is_early):
             rho[own] = np.clip(np.sum(mean[own] ** 2) / spread, shares @ shares, 1)
 
     def flattened(mean, has_turned, rho):
-        g = np.array([*map(gain, rho)])[:, None]
+        g = np.array([gain(x, REACH) for x in rho])[:, None]
         return (mean + (g - 1) * flat(mean) * has_turned) / g
 
     if is_early:
@@ -113,6 +115,7 @@ def with_local_steps(
                     rho[k],
                     period,
                     (num_steps or math.inf) - t,
+                    REACH,
                 )
             x[:, tile] = z[tile] - (1 + 1 / n) / 2 * step[:, tile]
             rhos += [*rho[q.any(1)]]
