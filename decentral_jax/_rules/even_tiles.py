@@ -2,6 +2,8 @@
 
 The height of each tile divides those of all taller ones. So tiles of any heights fill
 *panels* of one shape, and the flat rule compiles only once for a model.
+
+`Matrices` and its numbers are part of format 4 of sites, and must not change.
 """
 
 import collections

@@ -36,6 +36,7 @@ ACTIONS = {
     "num_steps": ("fork",),
     "period": ("fork",),
     "outer": ("fork",),
+    "continue_data": ("fork",),
 }
 
 
@@ -90,6 +91,7 @@ def _parser() -> argparse.ArgumentParser:
     add = settings.add_argument
     add("--step", type=int, help="at which the new run begins")
     add("--num-steps", type=int, help="at which it ends")
+    add("--continue-data", action="store_true", help="or else the passes begin anew")
     add("--outer", choices=get_args(_settings.Outer))
     add = settings.add_mutually_exclusive_group().add_argument
     add("--period", type=int)

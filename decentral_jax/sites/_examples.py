@@ -1,9 +1,11 @@
-"""The examples in the numbered batches of a run.
+"""The examples at the numbered places of a run.
 
-The passes over the data follow each other, each in an order of its own, and batches cut
-that sequence into equal lengths. Sites of all versions must agree on these orders.
+The passes over the data follow each other, each in an order of its own. Sites of all
+versions must agree on these orders.
 """
 
+import concurrent.futures
+import contextlib
 import hashlib
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -13,7 +15,9 @@ import numpy as np
 
 from decentral_jax._core.numbers import PyTree
 from decentral_jax.data._loader import as_examples
+from decentral_jax.sites._protocol._spans import Spans
 
+GRAIN_THREADS = 16  # as Grain's own iterator has
 ROUNDS = 6  # of the cipher
 MULTIPLIERS = np.uint64(0xBF58476D1CE4E5B9), np.uint64(0x94D049BB133111EB)
 
@@ -22,7 +26,8 @@ class Examples(NamedTuple):
     """Data with an index."""
 
     count: int
-    batch: Callable[[np.ndarray], PyTree]  # returns those of some numbers as a batch
+    batch: Callable[[np.ndarray], PyTree]  # takes a result of `numbers_at`
+    allows_threads: bool = False  # whether another thread may call that
 
     @classmethod
     def of(cls, data: Any) -> "Examples":
@@ -35,14 +40,51 @@ class Examples(NamedTuple):
         is_tree = not jax.tree_util.all_leaves([data])
         if is_tree or isinstance(data, np.ndarray | jax.Array):
             arrays, count = as_examples(data)
-            return cls(count, lambda rows: jax.tree.map(lambda x: x[rows], arrays))
+            return cls(
+                count, lambda rows: jax.tree.map(lambda x: x[rows % count], arrays)
+            )
         has_index = hasattr(data, "__len__") and hasattr(data, "__getitem__")
         if not has_index or isinstance(data, str | bytes | Mapping):
             raise TypeError(
                 f"data must have a length and an index, got a {type(data).__name__}: "
                 "pass arrays, or a source such as a MapDataset of Grain."
             )
-        return cls(len(data), lambda rows: _stacked([data[k] for k in rows.tolist()]))
+        count = len(data)
+        if _is_grain(data):
+            return cls(count, lambda rows: _read_grain(data, rows), allows_threads=True)
+        # Other sources, such as a connection to a database, may not bear threads.
+        return cls(
+            count,
+            lambda rows: _stacked([_read(data, k % count) for k in rows.tolist()]),
+        )
+
+
+def _is_grain(data: Any) -> bool:
+    return any(
+        kind.__name__ == "MapDataset" and kind.__module__.startswith("grain.")
+        for kind in type(data).__mro__
+    )
+
+
+def _read_grain(data: Any, numbers: np.ndarray) -> PyTree:
+    def example(number: int) -> Any:
+        # An index beyond the length gives new random numbers, as in Grain's `repeat`.
+        with contextlib.suppress(IndexError):  # A user's subclass may not take it.
+            return _read(data, number)
+        return _read(data, number % len(data))
+
+    with concurrent.futures.ThreadPoolExecutor(GRAIN_THREADS) as threads:
+        groups = np.array_split(numbers, min(len(numbers), GRAIN_THREADS))
+        read = threads.map(lambda group: [*map(example, group.tolist())], groups)
+        return _stacked([x for group in read for x in group])
+
+
+def _read(data: Any, index: int) -> Any:
+    try:
+        return data[index]
+    except Exception as error:
+        error.add_note(f"site.batches was reading data[{index}].")
+        raise
 
 
 def _stacked(examples: list[Any]) -> PyTree:
@@ -65,15 +107,15 @@ def _is_value(part: Any) -> bool:
     return isinstance(part, list)
 
 
-def numbers_in(batch: int, batch_size: int, examples: int, seed: str) -> np.ndarray:
-    """Returns the numbers of the examples in a batch."""
-    start, stop, parts = batch * batch_size, (batch + 1) * batch_size, []
-    while start < stop:
-        epoch, place = divmod(start, examples)
-        places = np.arange(place, min(place + stop - start, examples), dtype=np.uint64)
-        parts.append(_shuffled(places, examples, f"{seed}/{epoch}"))
-        start += len(places)
-    return np.concatenate(parts).astype(np.int64)
+def numbers_at(places: Spans, examples: int, seed: str) -> np.ndarray:
+    """Returns each place's index in the data, plus the examples of earlier passes."""
+    numbers = np.concatenate([np.arange(span.start, span.stop) for span in places])
+    epochs, within = np.divmod(numbers, examples)
+    for epoch in np.unique(epochs).tolist():
+        own = within[epochs == epoch].astype(np.uint64)
+        indices = _shuffled(own, examples, f"{seed}/{epoch}")
+        numbers[epochs == epoch] = epoch * examples + indices
+    return numbers
 
 
 def _shuffled(places: np.ndarray, size: int, seed: str) -> np.ndarray:

@@ -4,6 +4,7 @@
 |------------------------------|------------------------------------------------------|
 | `manifest.json`              | format, settings, and the digests of the first model |
 | `manifest.copy`              | the same, for people to restore                      |
+| `link`                       | a number from which a flat run's sizes were chosen   |
 | `first/DIGEST`               | a section of the first model                         |
 | `rounds/NUMBER.json`         | the record of a round; never deleted                 |
 | `changes/NUMBER/SITE.NOTICE` | empty: the site `joins` or `leaves`                  |
@@ -32,14 +33,15 @@ with the numbers in `_periodic._format1`.
 
 Without one, round R exchanges fragment R modulo the number of fragments, as divided by
 `_arrays._fragments`. The field "streaming" of the manifest has all numbers of that
-division and of the outer step. Such sites write no `joins` and `ready`, and only they
+division and of the outer step. Such sites write no `ready`, and only they
 write `paces`, `hurry`, and `claims`. No model depends on the claims, so runs of the
-formats 2 and 3 may have them. A site without batches `leaves` a round, and may return.
+formats from 2 may have them. A site without batches `leaves` a round, and may return.
 
 The field "begun_by" of a manifest, if it is there, tells equal runs apart.
 
-A run has format 3 if its "outer" is "flat"; `_arrays._bands` then divides its model.
-It has format 1 if it has a period, and none of the fields in `FIELDS_OF_FORMAT_2`.
+If "outer" is "flat", `_arrays._bands` divides the model, and the format is at least 3.
+It is 4 if "streaming" has a "tile_width", or if "origin" has "data" to continue.
+A run has format 1 if it has a period, and none of the fields in `FIELDS_OF_FORMAT_2`.
 The untrained leaves are one further section of the first model and of each snapshot.
 """
 
@@ -51,7 +53,7 @@ from decentral_jax._core import bounded_json
 from decentral_jax._core.bounded_json import KIB, MIB, LimitError
 from decentral_jax.sites._protocol._requests import Oversized
 
-FORMATS = 1, 2, 3
+FORMATS = 1, 2, 3, 4
 FIELDS_OF_FORMAT_2 = "streaming", "untrained", "must_match", "origin"  # in a manifest
 MANIFEST = "manifest.json"
 MANIFEST_COPY = "manifest.copy"
@@ -81,8 +83,10 @@ class Change(NamedTuple):
     metrics: dict[str, float]
     pace: dict[str, float] | None = None  # without a period; see `_pace.Report`
     untrained: str | None = None  # digest of the site's untrained leaves, if sent
-    # With this change, the model holds so many of the site's batches; see `_claims`.
+    # With this change, the model holds the site's batches from the number `dropped` on,
+    # and before the number `batches`; see `_division.Progress`.
     batches: int | None = None
+    dropped: int | None = None
 
 
 class Record(NamedTuple):
@@ -228,6 +232,7 @@ def as_change(fields: Any) -> Change:
             None if change.pace is None else _numbers(change.pace),
             None if change.untrained is None else str(change.untrained),
             None if change.batches is None else int(change.batches),
+            None if change.dropped is None else int(change.dropped),
         )
     except (TypeError, AttributeError, OverflowError) as error:
         raise ValueError(f"it describes no change: {error}") from None
@@ -235,6 +240,10 @@ def as_change(fields: Any) -> Change:
 
 def _numbers(values: dict[str, Any]) -> dict[str, float]:
     return {name: float(value) for name, value in values.items()}
+
+
+def encode_change(change: Change, digests_of_parts: Iterable[str]) -> bytes:
+    return seal(fields_of(change), join_digests(digests_of_parts))
 
 
 def encode_record(record: Record) -> bytes:

@@ -10,12 +10,13 @@ from typing import Any, get_args
 
 import jax
 
-from decentral_jax._core.checks import check_choice, check_int
+from decentral_jax._core.checks import check_bool, check_choice, check_int
 from decentral_jax._core.numbers import PyTree
 from decentral_jax.sites import _files as files
 from decentral_jax.sites import _settings
 from decentral_jax.sites._arrays import _plain_model
 from decentral_jax.sites._models import checked_at
+from decentral_jax.sites._protocol import _data_position
 from decentral_jax.sites._protocol._manifest import begin_run
 from decentral_jax.sites._protocol._probe import check_store
 from decentral_jax.sites._runtime import _leaves, _reader, _tree
@@ -35,6 +36,7 @@ def fork(
     outer: Outer | EllipsisType = ...,
     must_match: Mapping[str, Any] | EllipsisType | None = ...,
     params: PyTree = None,
+    continue_data: bool = False,
 ) -> int:
     """Begins a new run from a model of another one, which stays untouched.
 
@@ -55,6 +57,9 @@ def fork(
         with a larger vocabulary. It may have other leaves and shapes; those that are
         `untrained` in `source` stay so. If several jobs pass different values, those
         of the first one count.
+      continue_data: Whether `Site.batches` goes on with the examples that the model
+        lacks. Its `epochs` then include those of `source`. By default, the passes begin
+        anew, and the data may be other.
 
     Returns:
       The step at which the new run has begun.
@@ -75,6 +80,7 @@ def fork(
       1 [1. 1.]
     """
     at = checked_at(at)
+    continue_data = check_bool("continue_data", continue_data)
     step = None if step is None else check_int("step", step, minimum=0)
     changes: Settings = {}
     for name, count in {"num_steps": num_steps, "period": period}.items():
@@ -102,20 +108,33 @@ def fork(
         origin |= {} if leaves is None else {"is_edited": True}
         with contextlib.closing(Reader(target, create=True)) as new:
             if not new.has_run():
-                settings = _settings.new_settings(**arguments, stored={})
+                settings = _settings.new_settings(
+                    **arguments,
+                    stored={},
+                    request_bytes=_settings.request_bytes_of(old.settings),
+                )
                 model = old.model(at)
                 if leaves is not None:
                     model = model._replace(leaf=lambda x: jax.device_get(leaves[x]))
-                _begin(new, settings, origin, model)
+                data = {"data": _position(old, model)} if continue_data else {}
+                _begin(new, settings, origin | data, model)
             wanted = _settings.new_settings(**arguments, stored=new.settings)
             found = new.settings.get("origin", {})
     is_same = all(new.settings.get(name) == x for name, x in wanted.items())
     is_same &= found.get("is_edited") == origin.get("is_edited")
+    is_same &= ("data" in found) == continue_data
     if not (is_same and origin.items() <= found.items()):
         raise ValueError(
             f"{target} holds another run already: pass an empty folder or prefix."
         )
     return found["first_step"]
+
+
+def _position(old: Reader, model: StoredModel) -> dict[str, Any]:
+    rounds = model.rounds
+    if rounds is None:
+        rounds = old.run(_data_position.rounds_before(model.step))
+    return old.run(_data_position.position_after(old.manifest, rounds))
 
 
 def _likes(leaves: _tree.Named, untrained: Collection[str]) -> Settings:

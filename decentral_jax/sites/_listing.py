@@ -12,7 +12,7 @@ from decentral_jax.sites._arrays._streamed_model import layouts_of
 from decentral_jax.sites._periodic._layout import Layout
 from decentral_jax.sites._protocol import _history, _presence
 from decentral_jax.sites._protocol._claims import latest_claim
-from decentral_jax.sites._protocol._division import batch_counts_in
+from decentral_jax.sites._protocol._division import progress_in
 from decentral_jax.sites._protocol._pace import Report
 from decentral_jax.sites._protocol._requests import Modified, Sleep, Steps
 from decentral_jax.sites._protocol._spikes import Spikes
@@ -70,11 +70,14 @@ def _about_data(count: int) -> Steps[list[str]]:
     division = claim.division
     with contextlib.suppress(ValueError):  # The rounds below say that it is damaged.
         if count and (record := (yield from _history.read_record(count - 1))):
-            division = division.settled(batch_counts_in(record))
+            division = division.settled(progress_in(record))
     length, _, epochs = division.passes
-    examples = division.passes.examples_in(division.held)
+    examples = division.held
     passes = f"{examples / length:.3g}{f' of {epochs}' * bool(epochs)} passes"
-    return [f"the model holds {examples:,} examples, {passes} over the data"]
+    lines = [f"the model holds {examples:,} examples, {passes} over the data"]
+    if division.skipped:
+        lines.append(f"{division.skipped:,} more were skipped after a divergence")
+    return lines
 
 
 def _signs_of_life(count: int) -> Steps[list[str]]:

@@ -11,16 +11,20 @@ from decentral_jax.sites._arrays._streamed_model import layouts_of
 from decentral_jax.sites._files import MOST_UNMERGED
 from decentral_jax.sites._periodic._layout import Layout
 from decentral_jax.sites._periodic._pacing import SNAPSHOT_ROUNDS
+from decentral_jax.sites._protocol._link import request_bytes
 from decentral_jax.sites._protocol._pace import MOST_STALL, paying_period
 from decentral_jax.sites._protocol._streaming_member import SNAPSHOT_PERIODS
 from decentral_jax.sites._runtime._tree import describe
 from decentral_jax.sites._settings import Outer, Settings, new_settings
 
 # Seconds per billion parameters for which an exchange of the whole model keeps one core
-# busy, and stalls the loop. From `benchmarks.sites.real_size`, on two busy cores.
-CPU_STREAMING, STALL_STREAMING = 55.0, 29.0
-CPU_FLAT = 75.0
-CPU_WITH_PERIOD, STALL_WITH_PERIOD = 143.0, 48.0
+# busy. From `benchmarks.sites.real_size`, on two slow cores.
+CPU_STREAMING, CPU_FLAT, CPU_WITH_PERIOD = 55.0, 75.0, 143.0
+# The loop stands still while the host passes over the model in float32: from the
+# device, into the offer, twice for the correction, and back. With a period, that
+# benchmark stalls 1.6 times as long.
+PASSES_STREAMING, PASSES_WITH_PERIOD = 5, 8
+COPY_BANDWIDTH = 4e9  # bytes per second of one thread, with its page faults
 # Round trips of a streaming round, without and with merging. From real sites.
 ROUND_TRIPS, ROUND_TRIPS_MERGED = 7, 14
 LEAST_CAP = 1e6  # bytes per hour; a smaller number is meant in another unit
@@ -189,6 +193,7 @@ def plan(
     price_per_gb: float = 0.09,
     price_per_million_writes: float = 5.0,
     price_per_million_reads: float = 0.4,
+    stall_seconds: float | None = None,
 ) -> Plan:
     """Predicts how often sites exchange their model, and what that costs and brings.
 
@@ -209,6 +214,9 @@ def plan(
       price_per_gb: For downloads. The default prices are about Amazon S3's, in dollars.
       price_per_million_writes: Also for listings.
       price_per_million_reads: For all other requests.
+      stall_seconds: For which an exchange of the model stalls a site's loop. Take it
+        from `Site.status` in a short run of one site. The default is an estimate for a
+        host with idle cores: five copies of the model at 4 GB/s.
 
     Raises:
       TypeError, ValueError: If an argument is invalid.
@@ -243,13 +251,20 @@ def plan(
         )
     )
     leaves = describe(params)
-    settings = new_settings(leaves, None, period, num_steps, outer, None, {})
+    shapes = [x["shape"] for x in leaves.values()]
+    if stall_seconds is None:
+        passes = PASSES_STREAMING if period is None else PASSES_WITH_PERIOD
+        stall_seconds = passes * 4 * sum(map(math.prod, shapes)) / COPY_BANDWIDTH
+    stall = float(check_interval("stall_seconds", stall_seconds, 0.0, math.inf, "left"))
+    link = request_bytes(bandwidth, latency)
+    settings = new_settings(leaves, None, period, num_steps, outer, None, {}, link)
     if period is not None:
-        shapes = [x["shape"] for x in leaves.values()]
-        return _with_period(shapes, sites, bandwidth, compute, period)
+        result = _with_period(shapes, sites, bandwidth, compute, period)
+        result.stall_seconds = stall
+        return result
 
     def with_cap(cap: float) -> Plan:
-        result = _streaming(settings, sites, bandwidth, compute, latency, cap)
+        result = _streaming(settings, sites, bandwidth, compute, latency, cap, stall)
         result.bytes_per_hour = cap if cap < math.inf else None
         if num_steps is not None:
             _add_whole_run(result, num_steps, prices)
@@ -304,7 +319,6 @@ def _with_period(
         sites * change if sites <= MOST_UNMERGED else mean
     )
     result.cpu_seconds = CPU_WITH_PERIOD * layout.size / 1e9
-    result.stall_seconds = STALL_WITH_PERIOD * layout.size / 1e9
     return result
 
 
@@ -315,6 +329,7 @@ def _streaming(
     compute: float,
     latency: float,
     cap: float,
+    stall: float,
 ) -> Plan:
     fragments = layouts_of(settings)
     most_unmerged = settings["streaming"]["sizes"]["most_unmerged"]
@@ -324,7 +339,6 @@ def _streaming(
     mean = sum(sum(x.part_bytes(is_mean=True)) for x in fragments)
     upload, download = _traffic(change, mean, sites, most_unmerged)
     cpu = size / 1e9 * (CPU_FLAT if settings["outer"] == "flat" else CPU_STREAMING)
-    stall = size / 1e9 * STALL_STREAMING
     waits = count * latency * (ROUND_TRIPS_MERGED if is_merged else ROUND_TRIPS)
     exchange = (upload + download) / bandwidth + waits + cpu
     figures = _Figures(sites, upload, download, 8 * size, exchange, 0.0, 0.0)

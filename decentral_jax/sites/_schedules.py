@@ -1,4 +1,4 @@
-"""Moves the schedules in a state of optax to another step."""
+"""Moves a state of optax to the step and the model of a run."""
 
 import collections
 from typing import Any
@@ -49,6 +49,21 @@ def has_unfollowed_model(opt_state: PyTree) -> bool:
         name for x in _paths(opt_state) if "following_state" not in x for name in x
     }
     return fields >= {"weight_sum", "max_lr", "z"}
+
+
+def with_model(opt_state: PyTree, params: PyTree) -> PyTree:
+    """Returns a state in which a schedule-free optimizer goes on from `params`."""
+    model = dict(zip(_paths(params), jax.tree.leaves(params), strict=True))
+
+    def replaced(path: Path, old: Any) -> Any:
+        if "z" not in path:
+            return old
+        new = model.get(path[path.index("z") + 1 :] or ("",), old)
+        # The step donates both arrays.
+        return jax.device_put(new.astype(old.dtype), sharding_of(old), may_alias=False)
+
+    leaves, structure = jax.tree.flatten(opt_state)
+    return structure.unflatten(map(replaced, _paths(opt_state), leaves))
 
 
 def _paths(opt_state: PyTree) -> tuple[Path, ...]:

@@ -8,13 +8,16 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral_jax._rules import block_rule, flat_rule
+from decentral_jax._rules.tiles import MOST_COLUMNS
 from decentral_jax.sites import _files as files
+from decentral_jax.sites._arrays._bands import flat_numbers
 from decentral_jax.sites._arrays._fragments import Sizes, default_numbers
 from decentral_jax.sites._arrays._plain_model import Likes, nbytes
 from decentral_jax.sites._arrays._streamed_model import StreamedModel
 from decentral_jax.sites._periodic import _layout
 from decentral_jax.sites._periodic._format1 import CODEC
 from decentral_jax.sites._periodic._model import CommonModel
+from decentral_jax.sites._protocol import _division
 from decentral_jax.sites._protocol._manifest import RESTORE
 
 Outer = Literal["adaptive", "average", "flat"]
@@ -34,8 +37,12 @@ def new_settings(
     outer: str,
     must_match: dict[str, Any] | None,
     stored: Settings,
+    request_bytes: int | None = None,
 ) -> Settings:
-    """Returns what a site needs of a run. `stored` is its manifest, or empty."""
+    """Returns what a site needs of a run.
+
+    `stored` is its manifest, or empty. `request_bytes` is a result of `_link.agree`.
+    """
     settings = {
         "period": period,
         "num_steps": num_steps,
@@ -55,10 +62,18 @@ def new_settings(
         return settings | {"codec": {"bits": CODEC.bits, "block": CODEC.block}}
     # A run keeps its numbers, whatever this version would choose for a new one.
     shapes = [like["shape"] for like in leaves.values()]
-    numbers = default_numbers(shapes) | {"rule": _rule_of(outer)()._asdict()}
+    is_flat = outer == "flat"
+    numbers = (
+        flat_numbers(shapes, request_bytes) if is_flat else default_numbers(shapes)
+    )
     if stored.get("streaming") and stored["outer"] == outer:
         numbers = stored["streaming"]
     return settings | {"streaming": numbers}
+
+
+def request_bytes_of(settings: Settings) -> int | None:
+    """Returns that argument of `new_settings`."""
+    return (settings.get("streaming") or {}).get("request_bytes")
 
 
 def _rule_of(outer: str) -> type[block_rule.Rule | flat_rule.Rule]:
@@ -96,7 +111,7 @@ def checked(manifest: Settings) -> Settings:
         "streaming": lambda x: (
             manifest["period"] is not None or _are_numbers(x, manifest["outer"])
         ),
-        "origin": lambda x: "origin" not in manifest or _is_size(x["first_step"]),
+        "origin": lambda x: "origin" not in manifest or _is_origin(x),
         "first": lambda x: _covers_leaves(x, manifest),
         "first_untrained": lambda x: not manifest.get("untrained") or _is_digest(x),
     }
@@ -125,6 +140,14 @@ def _is_digest(value: Any) -> bool:
     return re.fullmatch("[0-9a-f]{64}", value) is not None
 
 
+def _is_origin(origin: Any) -> bool:
+    if "data" in origin and not (
+        _division.from_fields(origin["data"]) and _is_digest(origin["data"]["seed"])
+    ):
+        return False
+    return _is_size(origin["first_step"])
+
+
 def _are_likes(likes: Any) -> bool:
     return all(
         isinstance(x["shape"], list)
@@ -144,6 +167,11 @@ def _are_numbers(streaming: Any, outer: str) -> bool:
     if isinstance(rule, flat_rule.Rule) and rule.iterations not in range(
         MOST_ITERATIONS
     ):
+        return False
+    width = streaming.get("tile_width", 1)
+    if not (_is_size(width) and 0 < width <= MOST_COLUMNS):
+        return False
+    if not _is_count_or_none(streaming.get("request_bytes")):
         return False
     are_sizes = all(_is_size(x) and 0 < x <= LARGEST_SIZE for x in sizes)
     return are_sizes and all(0 < x < math.inf for x in rule)

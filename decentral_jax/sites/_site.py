@@ -8,7 +8,7 @@ import re
 import secrets
 import socket
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from typing import Any, NoReturn, Self, get_args
 
 import jax
@@ -24,14 +24,16 @@ from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.properties import assignable_property
 from decentral_jax.sites import _mistakes, _schedules, _settings
 from decentral_jax.sites._arrays import _host, _plain_model
-from decentral_jax.sites._examples import Examples, numbers_in
+from decentral_jax.sites._batches import Batches
+from decentral_jax.sites._examples import Examples, numbers_at
 from decentral_jax.sites._periodic._background import PeriodicBackground
 from decentral_jax.sites._periodic._exchange import Period
 from decentral_jax.sites._plan import checked_cap
 from decentral_jax.sites._protocol import _kept
 from decentral_jax.sites._protocol._division import Passes
 from decentral_jax.sites._protocol._member import Timing
-from decentral_jax.sites._protocol._pacing import check_first_step
+from decentral_jax.sites._protocol._pacing import Action, check_first_step
+from decentral_jax.sites._protocol._spans import Spans, from_ends
 from decentral_jax.sites._protocol._transfers import Sections
 from decentral_jax.sites._runtime import _leaves
 from decentral_jax.sites._runtime._background import Arrival
@@ -201,11 +203,14 @@ class Site:
         self._is_open = True
         try:
             stored = self._read_manifest()
+            request_bytes = None
             if not stored:
                 check_first_step(step, 0, num_steps, None)
+                if outer == "flat" and period is None:
+                    request_bytes = self._agree_on_link()
             likes = self._tree.trained, self._tree.untrained
             self._settings = _settings.new_settings(
-                *likes, period, num_steps, outer, must_match, stored
+                *likes, period, num_steps, outer, must_match, stored, request_bytes
             )
             kind = Stream if period is None else Period
             self._exchange = kind(self.name, self._tree, self._hosts, self._background)
@@ -272,15 +277,16 @@ class Site:
         """Yields this site's batches of data that all sites share, until the run ends.
 
         The sites divide the shuffled examples through the store, so that each pass has
-        every example once, whatever their speeds, and whenever they come and go. What a
-        crashed site has not handed in is read again. Call `sync` once for each batch.
+        every example once, whatever their speeds, and whenever they come and go. If the
+        step of a batch is lost, as in a crash, its examples are read again. Call `sync`
+        once for each batch.
 
         Args:
           data: Arrays `[examples, ...]`, alone or in a tuple or a dictionary; they may
             be memory-mapped. Or a source of single examples with a length and an index,
-            such as a `MapDataset` of Grain. All sites must pass the same examples in
-            the same order, and the same other arguments.
-          batch_size: Number of examples in each step of a site.
+            such as a `MapDataset` of Grain, which is read ahead in threads. All sites
+            must pass the same examples in the same order, and the same `epochs`.
+          batch_size: Number of examples in each step of this site.
           epochs: Number of passes, by all sites together, with which the run ends.
             `Site.step` then says how far they are: it reaches `num_steps` with the last
             batch. Without `epochs`, the passes go on until the step is `num_steps`.
@@ -311,7 +317,12 @@ class Site:
                 "the run has ended, and has no further batches: pass the number of all "
                 "passes as epochs, and loop over site.batches once."
             )
-        return self._batches(self._exchange, examples, passes)
+
+        def read(seed: str, places: Spans) -> PyTree:
+            return examples.batch(numbers_at(places, examples.count, seed))
+
+        keys = self._batch_keys(self._exchange, passes)
+        return Batches(keys, read, examples.allows_threads)
 
     def align(self, opt_state: PyTree) -> PyTree:
         """Returns a state of an optax optimizer whose schedules are at `Site.step`.
@@ -465,15 +476,15 @@ class Site:
     def __exit__(self, kind: type | None, *details: object) -> None:
         self._close(waits=kind is None)
 
-    def _batches(
-        self, stream: Stream, examples: Examples, passes: Passes
-    ) -> Iterator[PyTree]:
+    def _batch_keys(
+        self, stream: Stream, passes: Passes
+    ) -> Generator[tuple[str, Spans], bool | None, None]:
+        """Yields the run's seed and the next batch; again if it could not be read."""
         seed = stream.begin_reading(passes)
         while (batch := stream.pacing.batch) is not None:
-            numbers = numbers_in(batch, passes.batch_size, examples.count, seed)
             self._has_given_batch = True
-            yield examples.batch(numbers)
-            if self._has_given_batch:
+            has_failed = yield seed, from_ends(batch)
+            if self._has_given_batch and not has_failed:
                 raise RuntimeError(
                     "a batch counts only with its step, so call site.sync before you "
                     "take the next one. Do not read ahead, and accumulate gradients "
@@ -500,6 +511,11 @@ class Site:
         wait_until(self._hosts, lambda seconds: self._background.is_done(seconds))
         stored = self._hosts.tell(lambda: self._background.stored)
         return stored and _settings.checked(stored)
+
+    def _agree_on_link(self) -> int | None:
+        self._hosts.tell(lambda: self._background.agree_on_link())
+        wait_until(self._hosts, lambda seconds: self._background.is_done(seconds))
+        return self._hosts.tell(lambda: self._background.request_bytes)
 
     def _greet(self, params: PyTree, step: int) -> None:
         """Checks that the run which the site has joined is the one that it expects."""
@@ -581,6 +597,8 @@ class Site:
                 if self._pacing.has_diverged:
                     leaves |= self._exchange.common_untrained()
                 self._on_new_model()
+            if action is Action.LOOK and self._is_preempted():
+                break  # The wait might outlast the time that is left.
         if given is None or leaves is given:
             return params
         return self._tree.put_together(leaves)

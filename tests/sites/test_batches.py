@@ -2,9 +2,11 @@
 
 import collections
 import functools
+import itertools
 import json
 import subprocess
 import sys
+import threading
 import time
 
 import numpy as np
@@ -16,9 +18,24 @@ from decentral_jax.sites import _examples
 from decentral_jax.sites.__main__ import main
 from decentral_jax.sites._protocol import _claims
 from tests.support.sites.counting import ZEROS
-from tests.support.sites.threads import in_threads
+from tests.support.sites.threads import in_threads, wait_for
 
 Site = functools.partial(dj.sites.Site, poll=0.01, outer="average")
+
+
+def indices(batch, batch_size, examples):
+    places = range(batch * batch_size, (batch + 1) * batch_size)
+    return _examples.numbers_at([places], examples, "a") % examples
+
+
+def read_some(site, data, batch_size, steps, **options):
+    """Returns the examples of so many steps, which the site then hands in."""
+    params, seen = site.params, []
+    for batch in itertools.islice(site.batches(data, batch_size, **options), steps):
+        params = site.sync(params + 1)
+        seen += batch.tolist()
+    site.finish(params)
+    return seen
 
 
 def read_all(site, data, batch_size, seconds=0.0, **options):
@@ -37,7 +54,7 @@ def read_all(site, data, batch_size, seconds=0.0, **options):
 def test_each_pass_is_a_permutation_whatever_the_batches(size):
     def sequence(batch_size):
         count = -(-3 * size // batch_size)
-        batches = [_examples.numbers_in(k, batch_size, size, "a") for k in range(count)]
+        batches = [indices(k, batch_size, size) for k in range(count)]
         return np.concatenate(batches)[: 3 * size].reshape(3, size)
 
     passes = sequence(7)
@@ -48,11 +65,11 @@ def test_each_pass_is_a_permutation_whatever_the_batches(size):
 
 @pytest.mark.quick
 def test_the_order_is_random_and_part_of_the_format():
-    numbers = _examples.numbers_in(0, 20_000, 10**12, "a")
+    numbers = indices(0, 20_000, 10**12)
     assert len(set(numbers)) == 20_000
     pairs = np.histogram2d(numbers[::2], numbers[1::2], 5, [[0, 10**12]] * 2)[0]
     assert np.abs(pairs - 400).max() < 80
-    assert _examples.numbers_in(1, 5, 100, "a").tolist() == [91, 89, 55, 44, 48]
+    assert indices(1, 5, 100).tolist() == [91, 89, 55, 44, 48]
 
 
 @pytest.mark.slow
@@ -184,7 +201,6 @@ def test_bad_data(data, message):
     ("arguments", "message"),
     [
         ((np.arange(9), 2, 1), "examples = 8, and this site with 9"),
-        ((np.arange(8), 4, 1), "batch_size = 2, and this site with 4"),
         ((np.arange(8), 2, None), "epochs = 1, and this site with None"),
         ((np.arange(0), 2, 1), "the length of data"),
     ],
@@ -248,3 +264,117 @@ def test_the_processes_of_a_site_get_the_same_batches(tmp_path):
     np.testing.assert_allclose(first[2], sum(range(32)), rtol=0.02)
     stored = dj.sites.load(tmp_path / "run", like=np.zeros((8, 32), "f"))
     np.testing.assert_array_equal(first[2], stored)
+
+
+@pytest.mark.slow
+def test_the_batches_go_on_after_an_error_that_names_its_example(tmp_path):
+    errors = {7: OSError("the disk did not answer")}
+
+    class Source:
+        def __len__(self):
+            return 12
+
+        def __getitem__(self, index):
+            assert threading.current_thread() is loop
+            if index in errors:
+                raise errors.pop(index)
+            return index
+
+    def train():
+        for batch in batches:
+            seen.extend(batch)
+            site.sync(site.params)
+
+    seen, loop = [], threading.current_thread()
+    with Site(ZEROS, tmp_path) as site:
+        batches = site.batches(Source(), 2, epochs=1)
+        with pytest.raises(OSError, match=r"reading data\[7\]"):
+            train()
+        train()
+    assert sorted(seen) == [*range(12)]
+
+
+@pytest.mark.slow
+def test_a_dataset_of_grain_is_read_in_threads_during_the_step(tmp_path):
+    grain = pytest.importorskip("grain")
+    together, read = threading.Barrier(2, timeout=30), []
+
+    def slowly(example):
+        together.wait()
+        read.append(example)
+        return example
+
+    with Site(ZEROS, tmp_path) as site:
+        batches = site.batches(grain.MapDataset.range(20).map(slowly), 2)
+        next(batches)
+        wait_for(lambda: len(read) == 4)
+        site.sync(site.params)
+        assert {*next(batches)} == {*read[2:4]}
+        assert len({*read}) == len(read)
+
+
+@pytest.mark.slow
+def test_each_pass_has_the_augmentations_of_grains_repeat(tmp_path):
+    grain = pytest.importorskip("grain")
+    data = grain.MapDataset.range(6).random_map(lambda x, rng: x + rng.random(), seed=1)
+    with Site(ZEROS, tmp_path) as site:
+        assert {*read_some(site, data, 2, None, epochs=3)} == {*data.repeat(3)}
+
+
+@pytest.mark.slow
+def test_sites_may_have_other_batch_sizes(tmp_path):
+    seen = []
+    for batch_size, steps in (10, 2), (3, 3), (7, None):
+        with Site(ZEROS, tmp_path) as site:
+            seen += read_some(site, np.arange(50), batch_size, steps, epochs=1)
+            assert site.status["examples"] == len(seen)
+            if steps:
+                with pytest.raises(ValueError, match="create a new Site"):
+                    next(site.batches(np.arange(50), 1, epochs=1))
+    assert sorted(seen) == [*range(50)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("at", ["present", "round", "name"])
+def test_a_fork_reads_what_its_model_lacks(at, tmp_path):
+    old, new, newer = (tmp_path / x for x in "abc")
+    data = np.arange(60)
+    with Site(ZEROS, old, num_steps=30, overlap=False) as site:
+        first = read_some(site, data, 2, 20, epochs=1)
+        site.keep("good", site.params)
+        model = {"present": None, "round": site.round, "name": "good"}[at]
+        if model:
+            read_some(site, data, 2, None, epochs=1)
+    dj.sites.fork(old, new, at=model, continue_data=True)
+    with pytest.raises(ValueError, match="holds another run"):
+        dj.sites.fork(old, new, at=model)
+    assert main([str(new), "--fork", str(newer), "--continue-data"]) == 0
+    for run, epochs in (new, 1), (newer, 2):
+        with Site(ZEROS, run, num_steps=30) as site:
+            batches, steps, _ = read_all(site, data, 1, epochs=epochs)
+            assert site.status["examples"] == 60 * epochs
+        counts = np.bincount([*first, *np.ravel(batches)], minlength=60)
+        assert counts.min() == epochs
+        assert counts.sum() <= 60 * epochs + 4 * (at == "name")
+        assert steps[0] <= 22 < steps[len(steps) // 2] <= 26
+
+
+def test_a_fork_cannot_continue_data_that_was_never_divided(tmp_path):
+    Site(ZEROS, tmp_path / "old").close()
+    with pytest.raises(ValueError, match="leave out continue_data"):
+        dj.sites.fork(tmp_path / "old", tmp_path / "new", continue_data=True)
+    assert dj.sites.fork(tmp_path / "old", tmp_path / "new") == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["leave", "finish"])
+def test_a_manifest_that_an_editor_has_saved_keeps_the_order(end, tmp_path):
+    with Site(ZEROS, tmp_path) as site:
+        first = next(site.batches(np.arange(40), 20, epochs=1))
+        getattr(site, end)(site.sync(site.params + 1))
+    file = tmp_path / "manifest.json"
+    file.write_text(json.dumps(json.loads(file.read_text()), indent=2) + "\r\n")
+    assert dj.sites.load(tmp_path, like=ZEROS).max() == 1
+    with Site(ZEROS, tmp_path) as site:
+        rest, *_ = read_all(site, np.arange(40), 20, epochs=1)
+    assert {*first, *np.ravel(rest)} == {*range(40)}

@@ -6,11 +6,16 @@ import statistics
 import pytest
 
 from decentral_jax.sites import _files as files
-from decentral_jax.sites._protocol import _pace
+from decentral_jax.sites._protocol import _claims, _pace
 from decentral_jax.sites._protocol._division import Passes
 from decentral_jax.sites._protocol._requests import Sleep
 from tests.support.sites.simulation import Faults, contributors, records
 from tests.support.sites.streaming import StreamingWorld
+
+
+def needless_repeats(world):
+    """Returns the examples of which each fragment has got several steps."""
+    return {place for place, steps in world.places_in_model().items() if steps > 1}
 
 
 def reads(world):
@@ -18,7 +23,7 @@ def reads(world):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_no_batch_repeats_and_no_step_waits_although_answers_are_lost(
+def test_only_lost_steps_repeat_and_no_step_waits_although_answers_are_lost(
     seed, monkeypatch
 ):
     monkeypatch.setattr(_pace, "ENOUGH_EXCHANGES", 10)  # so that no site falls behind
@@ -31,8 +36,8 @@ def test_no_batch_repeats_and_no_step_waits_although_answers_are_lost(
         ("l", 1, 20),
     ):
         world.add(name, start, step_seconds=seconds, seconds_per_byte=1 / 32)
-    assert reads(world.run()) == dict.fromkeys(range(300), 1)
-    assert sorted(world.batches_in_model()) == [*range(300)]
+    assert not needless_repeats(world.run())
+    assert sorted(world.places_in_model()) == [*range(300)]
     # Together, they need 60 seconds. Only the end waits for the store.
     assert min(world.without_batch) > 55
     # The slow site hands in within four periods, of 14 seconds each.
@@ -45,14 +50,17 @@ def test_a_crash_repeats_only_what_the_model_lacks():
     world.add("c", dies_at=30)
     repeated = {x for x, count in reads(world.run()).items() if count > 1}
     [crashed] = [own for site, own in world.read.items() if site[0] == "c"]
-    assert sorted(world.batches_in_model()) == [*range(200)]
-    assert repeated == set(crashed[-len(repeated) :])
+    assert sorted(world.places_in_model()) == [*range(200)]
+    assert crashed[-1] in repeated
+    assert not needless_repeats(world)
     assert len(crashed) > 5 * len(repeated)
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_an_outage_of_the_store_takes_no_share_away(seed, caplog):
+    caplog.set_level("INFO")
     world = StreamingWorld(seed, 40, passes=Passes(100, 1, 1))
+    world.renewal = _claims.RENEWAL_SECONDS
 
     def fail_for_all():
         yield Sleep(20.0)
@@ -64,7 +72,7 @@ def test_an_outage_of_the_store_takes_no_share_away(seed, caplog):
     world.add("a")
     world.add("b")
     world.add_program(fail_for_all())
-    assert reads(world.run()) == dict.fromkeys(range(100), 1)
+    assert world.run().places_in_model() == dict.fromkeys(range(100), 1)
     assert "taken its batches" not in caplog.text
 
 
@@ -74,7 +82,7 @@ def test_a_site_whose_changes_never_count_swallows_no_data():
     world.add("a")
     world.add("b")
     world.add("s", seconds_per_byte=0.4)
-    assert set(world.run().batches_in_model()) == set(range(180))
+    assert set(world.run().places_in_model()) == set(range(180))
     [slow] = [own for site, own in world.read.items() if site[0] == "s"]
     others = {x for site, own in world.read.items() if site[0] != "s" for x in own}
     assert len(set(slow) - others) < len(slow) / 2
@@ -83,9 +91,9 @@ def test_a_site_whose_changes_never_count_swallows_no_data():
 def test_a_site_says_who_holds_the_last_batches(caplog):
     world = StreamingWorld(steps=5, passes=Passes(20, 1, 1))
     world.add("a")
-    world.add("hangs", step_seconds=100.0)
+    world.add("narrow", seconds_per_byte=5.0)
     world.run()
-    assert "to get the last batches, from hangs-" in caplog.text
+    assert "to get the last batches, from narrow-" in caplog.text
 
 
 def periods(world):
@@ -125,3 +133,55 @@ def test_rounds_pause_for_a_stall_only_if_all_sites_do(monkeypatch):
 
     monkeypatch.setattr(files, "fields_of", as_earlier_version)
     assert period() < 10
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_hung_loop_loses_its_batches_when_others_need_them(seed):
+    world = StreamingWorld(seed, steps=10, passes=Passes(30, 1, 1))
+    world.add("a")
+    world.add("hangs", step_seconds=200.0)
+    world.run()
+    [sound] = [own for site, own in world.read.items() if site[0] == "a"]
+    assert set(sound) == set(range(30))
+
+
+def test_the_last_batches_do_not_wait_out_a_pause():
+    world = StreamingWorld(steps=20, passes=Passes(20, 1, 1))
+    world.on_step = lambda site: site.background.pace.stalls.append(15.0)
+    world.add("a")
+    assert sorted(world.run().places_in_model()) == [*range(20)]
+    assert max(world.without_batch) - min(world.without_batch) < 30
+
+
+def test_an_example_that_gives_nan_is_skipped_and_not_counted():
+    world = StreamingWorld(steps=20, passes=Passes(60, 1, 1))
+    world.poison = 30
+    world.add("a")
+    world.run().check_data()
+    assert 1 <= world.last_division().skipped <= world.fragments
+
+
+def test_the_examples_of_a_site_that_keeps_diverging_are_read_again():
+    world = StreamingWorld(steps=20, passes=Passes(100, 1, 1))
+    world.add("a")
+    world.add("broken", step_seconds=0.5, sound_steps=5)
+    world.run().check_data()
+    assert world.last_division().held > 85
+
+
+def test_idle_sites_do_not_overwrite_the_last_long_step():
+    world = StreamingWorld(steps=5, passes=Passes(1, 1, 1), fragments=2)
+    world.add("a", step_seconds=8.0)
+    world.add("b", step_seconds=8.0)
+    world.deadline = 60
+    assert reads(world.run()) == {0: 1}
+
+
+@pytest.mark.slow
+def test_claims_become_rare_in_a_long_run(monkeypatch):
+    monkeypatch.setattr(_claims, "STOCK_PER_AGE", 1)
+    world, counts = StreamingWorld(steps=600, passes=Passes(10, 1, None)), []
+    world.on_step = lambda _: counts.append(sum("claims/" in x for x in world.files))
+    world.add("a")
+    world.run()
+    assert counts[599] - counts[499] < counts[100] / 5

@@ -3,6 +3,7 @@
 import functools
 import json
 import math
+import time
 
 import jax
 import numpy as np
@@ -16,22 +17,29 @@ from decentral_jax.sites._arrays import _bands
 from decentral_jax.sites._arrays._fragments import Sizes, default_numbers, divide
 from decentral_jax.sites._arrays._own_fragments import OwnFragments
 from decentral_jax.sites._files import Change
+from decentral_jax.sites._models import manifest_of
+from decentral_jax.sites._runtime import _store
 from tests.reference import flat as reference
+from tests.reference import flat_streaming
 from tests.support.sites.threads import in_threads
 
 Site = functools.partial(dj.sites.Site, poll=0.005, outer="flat")
 ZEROS = np.zeros((8, 32), "float32")
 # A table, a stack and a long vector with padding, kernels, a scalar, and an empty leaf.
 ODD = [(700, 5), (3, 131, 259), (1001,), (40, 7, 3, 4), (3, 3, 2, 8), (), (0, 3)]
+# Channels first, stacked adapters, and axes of length 1.
+ODD += [(64, 48, 3, 3), (4, 300, 8), (600, 1), (1, 600), (1, 200, 40), (3, 700)]
 
 
 @pytest.mark.quick
 @pytest.mark.parametrize("fragments", [1, 2, 7, 200])
-def test_the_tiles_are_those_of_one_job(fragments):
+@pytest.mark.parametrize("is_format_3", [True, False])
+def test_the_tiles_are_those_of_one_job(fragments, is_format_3):
     """Each entry holds its number among all entries, from 1 on."""
     ends = np.cumsum([0, *map(math.prod, ODD)])
     found = []
-    for layout in _bands.divide(ODD, Sizes(fragments)):
+    width = None if is_format_3 else _bands.flat_numbers(ODD, None)["tile_width"]
+    for layout in _bands.divide(ODD, Sizes(fragments), width):
         vector = np.zeros(layout.size, int)
         for slab in layout.slabs:
             numbers = 1 + np.arange(ends[slab.leaf], ends[slab.leaf + 1])
@@ -40,7 +48,10 @@ def test_the_tiles_are_those_of_one_job(fragments):
         for piece in (piece for part in layout.parts for piece in part):
             for band in piece.in_vector(vector):
                 found += [x[x > 0].tolist() for x in band.swapaxes(0, 1) if x.any()]
-    expected = [(1 + tile).ravel().tolist() for tile, _ in reference.tiles_of(ODD)]
+    tiles = flat_streaming.tiles_of(ODD)
+    if is_format_3:
+        tiles = [tile for tile, _ in reference.tiles_of(ODD)]
+    expected = [(1 + tile[tile >= 0]).tolist() for tile in tiles]
     assert sorted(found) == sorted(expected)
 
 
@@ -49,16 +60,17 @@ def test_a_real_model_has_even_fragments_and_few_more_bytes():
     sizes = Sizes(**default_numbers(REAL_SHAPES)["sizes"])
     flat, blocks = (
         np.array([sum(x.part_bytes()) for x in cut(REAL_SHAPES, sizes)])
-        for cut in (_bands.divide, divide)
+        for cut in (functools.partial(_bands.divide, width=256), divide)
     )
     assert flat.max() < 1.05 * flat.min()
     assert flat.sum() < 1.06 * blocks.sum()
 
 
 @pytest.mark.parametrize("is_merged", [True, False])
-def test_rounds_follow_the_reference(is_merged, monkeypatch):
+@pytest.mark.parametrize("shape", [(8, 256), (256, 8)])
+def test_rounds_follow_the_reference(shape, is_merged, monkeypatch):
     """Without merging, the mean is not compressed a second time."""
-    shape, steps, weights = (6, 300), 20, np.array([1.0, 2.0, 1.0, 4.0])
+    steps, weights = 20, np.array([1.0, 2.0, 1.0, 4.0])
     likes = {"x": {"shape": list(shape), "dtype": "float32"}}
     settings = _settings.new_settings(likes, None, None, 200, "flat", None, {})
     model, rng = _settings.new_model(settings), np.random.default_rng(0)
@@ -86,11 +98,11 @@ def test_rounds_follow_the_reference(is_merged, monkeypatch):
         expected = model.leaf(0).ravel().astype(float)
         fragment.apply(changes, mean, step)
 
-        for tile, width in reference.tiles_of([shape]):
+        for tile in flat_streaming.tiles_of([shape]):
             calls = iter(range(10**6))
 
             def only_up(v, length, calls=calls):
-                return two_bits(v, length) if next(calls) < 4 * shape[0] else v
+                return two_bits(v, length) if next(calls) < 4 * min(shape) else v
 
             monkeypatch.setattr(
                 reference, "two_bits", two_bits if is_merged else only_up
@@ -101,7 +113,7 @@ def test_rounds_follow_the_reference(is_merged, monkeypatch):
                 momentum[tile],
                 models,
                 weights / 8,
-                width,
+                max(shape),
                 steps,
                 200 - step,
             )
@@ -127,7 +139,7 @@ def test_sites_train_one_model_that_readers_replay(tmp_path, capsys):
     first, *others = in_threads(train, 3)
     np.testing.assert_array_equal(others, [first] * 2)
     assert np.linalg.norm(first - target) < 0.4 * np.linalg.norm(target)
-    assert json.loads((tmp_path / "manifest.json").read_text())["format"] == 3
+    assert json.loads((tmp_path / "manifest.json").read_text())["format"] == 4
     for snapshot in tmp_path.glob("snapshots/*"):
         snapshot.unlink()
     np.testing.assert_allclose(dj.sites.load(tmp_path, like=start), first, atol=1e-5)
@@ -172,3 +184,24 @@ def test_a_site_ignores_a_precision_that_only_gpus_have(tmp_path):
     finally:
         jax.config.update("jax_default_matmul_precision", None)
     np.testing.assert_allclose(model, 1, rtol=0.01)
+
+
+@pytest.mark.slow
+def test_the_first_sites_link_chooses_the_sizes_of_a_run(tmp_path, monkeypatch):
+    def sizes(name):
+        return manifest_of(tmp_path / name)["streaming"]["sizes"]
+
+    def slowly(request, store):
+        found = answer(request, store)
+        time.sleep(len(found) / 5e5 if isinstance(found, bytes) else 0)
+        return found
+
+    model, answer = np.zeros((1600, 64), "float32"), _store._answer
+    Site(model, tmp_path / "wide").close()
+    with monkeypatch.context() as patch:
+        patch.setattr(_store, "_answer", slowly)
+        in_threads(lambda _: Site(model, tmp_path / "narrow").close(), 2)
+    Site(model, tmp_path / "narrow").close()
+    dj.sites.fork(tmp_path / "narrow", tmp_path / "fork")
+    assert (sizes("wide")["most_unmerged"], sizes("narrow")["most_unmerged"]) == (8, 2)
+    assert sizes("fork") == sizes("narrow")

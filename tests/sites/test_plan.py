@@ -16,7 +16,8 @@ plan = functools.partial(dj.sites.plan, PARAMS, sites=4, bandwidth=6.25e6, compu
 def test_a_long_run_pauses_and_a_fast_link_stalls_the_loop_only_so_far():
     periods = [plan(num_steps=x).period for x in (None, 20_000, 160_000, 10**7)]
     assert periods == [periods[0], periods[0], 100, 240]
-    assert 0.13 < plan(bandwidth=1e10, latency=0.001).waiting <= 0.15
+    assert 0.13 < plan(bandwidth=1e10, latency=0.001, stall_seconds=2.4).waiting <= 0.15
+    assert plan().stall_seconds == pytest.approx(0.41)
 
 
 @pytest.mark.quick

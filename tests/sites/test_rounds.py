@@ -55,9 +55,12 @@ def test_the_requests_of_a_site_hardly_grow_with_the_sites(model):
 
 
 @pytest.mark.slow
-def test_sites_that_start_together_meet_in_the_second_round():
+@pytest.mark.parametrize("seed", range(5))
+def test_sites_that_start_together_meet_in_the_second_round(seed):
     shapes, step_seconds, _ = timed.LARGE
-    world = timed.TimedWorld(8, shapes, step_seconds, 30).run()
+    world = timed.TimedWorld(8, shapes, step_seconds, 30)
+    world.random.seed(seed)
+    world.run()
     assert {len(record.changes) for record in records(world)[1:]} == {8}
     merged = [x for _, x in world.sent if isinstance(x, Create) and "merged" in x.key]
     assert len(merged) == world.parts * len(records(world))
@@ -234,6 +237,23 @@ def test_a_site_never_writes_into_another_run(kind, period, tmp_path, monkeypatc
     with pytest.raises(ValueError, match="holds another run"):
         train()
     assert not obstore.list(stores[0], "rounds").collect()
+
+
+@pytest.mark.slow
+def test_a_site_stops_in_an_emptied_bucket_but_not_without_old_files(monkeypatch):
+    monkeypatch.setattr(_identity, "BUCKET_SECONDS", 0.0)
+    store = obstore.store.MemoryStore()
+    with dj.sites.Site(ZEROS, store, poll=0.01) as site:
+        params = site.finish(site.sync(site.params + 1))
+        obstore.delete(
+            store, [files.MANIFEST, files.MANIFEST_COPY, files.record_key(0)]
+        )
+        params = site.finish(site.sync(params + 1))
+        obstore.delete(store, [x["path"] for x in obstore.list(store).collect()])
+        with pytest.raises(ValueError, match="has been deleted"):
+            site.finish(site.sync(params + 1))
+        site.__exit__(ValueError)
+    assert not obstore.list(store).collect()
 
 
 def test_the_status_has_numbers_for_any_logger(tmp_path):

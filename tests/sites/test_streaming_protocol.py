@@ -1,7 +1,6 @@
 """Sites without a period, on a store in memory: one history, and their pace."""
 
 import itertools
-import random
 import statistics
 
 import pytest
@@ -11,8 +10,7 @@ from decentral_jax.sites._protocol._division import Passes
 from decentral_jax.sites._protocol._pace import OVERDUE_STEPS, Report
 from decentral_jax.sites._protocol._pace_notices import NOTICE_SECONDS
 from decentral_jax.sites._protocol._requests import Create, Sleep
-from tests.support.sites.simulation import GRACE, Faults, contributors, records
-from tests.support.sites.steering import SteeredStreamingWorld
+from tests.support.sites.simulation import GRACE, contributors, records
 from tests.support.sites.streaming import StreamingWorld
 
 # Seconds per byte, with which a part takes half a second.
@@ -22,49 +20,6 @@ LINK = 1 / 16
 @pytest.fixture(autouse=True)
 def _merge_as_in_format_2(monkeypatch):
     monkeypatch.setattr(files, "MOST_UNMERGED", 2)
-
-
-def check_schedule(seed):
-    rng = random.Random(seed)
-    faults = Faults(*(x * rng.random() for x in (2e-3, 2e-4, 2e-3, 0.3, 5.0, 0.04)))
-    num_sites, fragments = rng.randint(1, 4), rng.randint(1, 4)
-    quorum = rng.randint(1, min(2, num_sites))
-    # Every tenth run ends with its data, which has more or fewer batches than steps.
-    passes = Passes(1 + seed % 17, 2, 1 + seed % 3) if seed % 10 == 1 else None
-    world = SteeredStreamingWorld(
-        seed, 12, quorum, faults, parts=1, fragments=fragments, passes=passes
-    )
-    for name in "abcd"[:num_sites]:
-        world.add(
-            name,
-            at=rng.choice([0.0, 0.0, rng.uniform(0, 15)]),
-            step_seconds=rng.choice([0.1, 0.5, 0.5, 3.0]),
-            seconds_per_byte=rng.choice([0.0, 0.0, LINK]),
-            overlap=rng.random() < 0.85,
-        )
-    world.run()
-    assert all(len(beliefs) == 1 for beliefs in world.beliefs.values()), seed
-    assert len(world.finals) == num_sites, seed
-    assert len(set(world.finals)) == 1, seed
-    # Each fragment has one round at the last step, and no further round begins.
-    log = records(world)
-    assert [x.step for x in log].index(world.steps) == len(log) - fragments, seed
-    for offer in world.offers:
-        if offer.is_accepted:
-            assert offer.site in [x.site for x in log[offer.round].changes.values()], (
-                seed
-            )
-    for key, contents in world.ever_created.items():
-        if key.startswith("rounds/"):
-            assert contents == {world.files.get(key)}, seed
-    if passes:
-        assert set(world.batches_in_model()) == set(range(passes.batches)), seed
-    world.check_kept_models_and_a_fork()
-
-
-def test_one_history_whatever_fails():
-    for seed in range(40):
-        check_schedule(seed)
 
 
 @pytest.mark.slow
@@ -85,14 +40,6 @@ def test_a_mean_that_is_merged_again_after_the_clean_up_is_not_applied():
     world._answer = clean_up_and_merge_again
     world.add("z", world.now)
     assert len(world.run().beliefs[len(records(world))]) == 1
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("part", range(40))
-@pytest.mark.sample(2, rotates=True)
-def test_ten_thousand_schedules(part):
-    for seed in range(250 * part, 250 * (part + 1)):
-        check_schedule(seed)
 
 
 def started(names="abc", steps=150, *, step_seconds=1.0, link=LINK, **options):

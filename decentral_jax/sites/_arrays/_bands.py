@@ -1,10 +1,11 @@
-"""How a model is divided for the flat rule. This is part of format 3.
+"""How a model is divided for the flat rule. This is part of the formats 3 and 4.
 
-Slabs, fragments, parts, and sections are as in `_fragments`. But a leaf's tiles are
-those of `dj.flat_exchange`, and nothing cuts them.
+Slabs, fragments, parts, and sections are as in `_fragments`. But nothing cuts a tile.
+The tiles are those of `_rules.even_tiles`, or in format 3, those of `_rules.tiles`.
 
 - A *band* is the tiles of a matrix that have the same rows. It is stored row by row,
-  with the zeros that fill its tiles.
+  with the zeros that fill its tiles. Rows are those of the leaf, also if its tiles are
+  transposed for the rule.
 - A fragment's vector has its slabs, sorted by the shape of their bands.
 - A *piece* is successive bands of one shape. Zeros fill the last piece of each shape.
   In a change, a piece is the arrays of a `flat_rule.Change` in turn, each for all of
@@ -15,17 +16,19 @@ import collections
 import itertools
 import math
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral_jax._rules.flat_rule import message_bytes
+from decentral_jax._rules.even_tiles import Matrices, tile_width
+from decentral_jax._rules.flat_rule import Rule, message_bytes
 from decentral_jax._rules.tiles import Tiling
 from decentral_jax.sites._arrays._fragments import (
     FragmentLayout,
     Sizes,
     cuts_of_leaf,
     into_parts,
+    sizes_for,
 )
 
 
@@ -35,10 +38,17 @@ class Band(NamedTuple):
     height: int
     across: int  # tiles
     width: int  # of a tile
+    is_transposed: bool = False
 
     @property
     def size(self) -> int:
-        return math.prod(self)
+        return self.height * self.across * self.width
+
+    @property
+    def tile(self) -> tuple[int, int]:
+        """The shape of a tile, as the rule gets it."""
+        shape = self.height, self.width
+        return shape[::-1] if self.is_transposed else shape
 
 
 class BandSlab(NamedTuple):
@@ -56,7 +66,7 @@ class BandSlab(NamedTuple):
     def size(self) -> int:
         """Its entries with the zeros."""
         matrices, rows, columns = self.tiling
-        height, _, width = self.band
+        height, _, width, _ = self.band
         down, across = math.ceil(rows / height), math.ceil(columns / width)
         return matrices * down * height * across * width
 
@@ -80,23 +90,40 @@ class BandPiece(NamedTuple):
         return self.bands * self.band.across
 
     def in_vector(self, vector: np.ndarray) -> np.ndarray:
-        """Returns a view, `[bands, height, across, width]`."""
+        """Returns a view, `[bands, rows of a tile, across, its columns]`."""
         entries = vector[self.offset : self.offset + self.bands * self.band.size]
-        return entries.reshape(self.bands, *self.band)
+        bands = entries.reshape(self.bands, *self.band[:3])
+        return bands.swapaxes(1, 3) if self.band.is_transposed else bands
 
     def nbytes(self, *, is_mean: bool = False) -> int:
-        height, _, width = self.band
-        return self.tiles * message_bytes(height, width, is_mean=is_mean)
+        return self.tiles * message_bytes(*self.band.tile, is_mean=is_mean)
 
 
 BandLayout = FragmentLayout[BandSlab, BandPiece]
 
 
-def divide(shapes: Sequence[Sequence[int]], sizes: Sizes) -> list[BandLayout]:
-    """Returns the fragments of leaves; a small model may have fewer than planned."""
+def flat_numbers(
+    shapes: Sequence[Sequence[int]], request_bytes: int | None
+) -> dict[str, Any]:
+    """Returns the field "streaming" of the manifest of a new run."""
+    return {
+        "sizes": sizes_for(shapes, request_bytes)._asdict(),
+        "rule": Rule()._asdict(),
+        "tile_width": tile_width([Matrices.of(x) for x in shapes if math.prod(x)]),
+        "request_bytes": request_bytes,
+    }
+
+
+def divide(
+    shapes: Sequence[Sequence[int]], sizes: Sizes, width: int | None
+) -> list[BandLayout]:
+    """Returns the fragments of leaves; a small model may have fewer than planned.
+
+    `width` is that of all tiles, and None in format 3.
+    """
     by_fragment = collections.defaultdict(list)
     entries = collections.Counter()  # by the shape of a band
-    for number, slab in _slabs([tuple(x) for x in shapes], sizes):
+    for number, slab in _slabs([tuple(x) for x in shapes], sizes, width):
         by_fragment[number].append(slab)
         entries[slab.band] += slab.size
     counts = {
@@ -106,29 +133,43 @@ def divide(shapes: Sequence[Sequence[int]], sizes: Sizes) -> list[BandLayout]:
     return [_layout(slabs, counts, sizes) for slabs in by_fragment.values()]
 
 
+def _cut(shape: tuple[int, ...], width: int | None) -> tuple[Tiling, Band]:
+    """Returns a leaf's matrices, and the shape of their bands."""
+    if width is None:
+        whole = Tiling.of(shape)
+        height, width = whole.tile
+        return whole, Band(height, whole.grid[1] if len(shape) > 1 else 1, width)
+    matrices = Matrices.of(shape)
+    whole = Tiling(*matrices.stored_shape)
+    height = matrices.tile_height(width)
+    _, down, across = matrices.grid(width)
+    if matrices.is_transposed:
+        return whole, Band(width, down, height, is_transposed=True)
+    return whole, Band(height, across if height > 1 else 1, width)
+
+
 def _slabs(
-    shapes: list[tuple[int, ...]], sizes: Sizes
+    shapes: list[tuple[int, ...]], sizes: Sizes, width: int | None
 ) -> Iterator[tuple[int, BandSlab]]:
     """Yields the slabs, each after the number of its fragment."""
     total, done = sum(map(math.prod, shapes)), 0
     for leaf, shape in enumerate(shapes):
         if not math.prod(shape):
             continue
-        whole = Tiling.of(shape)
-        (_, across), (height, width) = whole.grid, whole.tile
+        whole, band = _cut(shape, width)
+        is_vector = len(shape) <= 1 or whole.matrices * whole.rows < shape[0]
         # A leaf can be cut where an index of its first axis begins a band.
-        if len(shape) <= 1:
-            band, unit = Band(1, 1, width), width
+        if is_vector:
+            unit = band.width
         elif whole.matrices > 1:
-            band, unit = Band(height, across, width), 1
+            unit = 1
         else:
             rows_per_index = whole.rows // shape[0]
-            band = Band(height, across, width)
-            unit = math.lcm(height, rows_per_index) // rows_per_index
+            unit = math.lcm(band.height, rows_per_index) // rows_per_index
         for number, start, stop in cuts_of_leaf(shape, unit, done, total, sizes):
             own_shape = (stop - start, *shape[1:]) if shape else ()
             size = math.prod(own_shape)
-            if len(shape) <= 1:
+            if is_vector:
                 tiling = Tiling(1, 1, size)
             elif whole.matrices > 1:
                 tiling = whole._replace(matrices=size // (whole.rows * whole.columns))

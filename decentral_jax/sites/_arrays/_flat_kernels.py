@@ -30,7 +30,7 @@ def from_bytes(
         return content.view(dtype).reshape(shape)
 
     for piece in pieces:
-        tiles, (height, _, width) = piece.tiles, piece.band
+        tiles, (height, width) = piece.tiles, piece.band.tile
         planes = take(np.uint8, tiles, BITS, math.ceil(height * width / 8))
         turns = Message(planes, take(HALF, tiles, BITS, height, 1))
         change = Change(turns, take(HALF, tiles, height, 1))
@@ -44,7 +44,7 @@ def _tiles(bands: jax.Array) -> jax.Array:
 
 
 def _like(piece: BandPiece) -> jax.ShapeDtypeStruct:
-    return jax.ShapeDtypeStruct((piece.band.height, piece.band.width), FLOAT)
+    return jax.ShapeDtypeStruct(piece.band.tile, FLOAT)
 
 
 @jax.jit
@@ -99,7 +99,13 @@ def _decode_mean(mean: Mean, like: jax.ShapeDtypeStruct) -> Move:
 
 @functools.partial(jax.jit, static_argnums=3)
 def outer_step(
-    params: Any, momentum: Any, move: Move, numbers: Rule, steps: Any, remaining: Any
+    params: Any,
+    momentum: Any,
+    move: Move,
+    numbers: Rule,
+    steps: Any,
+    remaining: Any,
+    negligible: Any,
 ) -> tuple[jax.Array, jax.Array, jax.Array]:
     """Returns the next params and momentum, and sums for the mean agreement."""
     bands, height, across, width = params.shape
@@ -108,7 +114,7 @@ def outer_step(
         rule=numbers,
         steps=steps,
         remaining=remaining,
-        negligible=0.0,  # as in all runs of format 3
+        negligible=negligible,
     )
     step, momentum = (
         x.reshape(bands, across, height, width).swapaxes(1, 2)
@@ -120,8 +126,8 @@ def outer_step(
 
 def compile_for(numbers: Rule, piece: BandPiece) -> None:
     """Compiles all that an exchange needs for pieces of one shape."""
-    zeros = np.zeros((piece.bands, *piece.band), FLOAT)
+    zeros = piece.in_vector(np.zeros(piece.bands * piece.band.size, FLOAT))
     change, _ = jax.device_get(compress(zeros, zeros))
     mean = jax.device_get(compress_move(average(piece, [change], [1.0], numbers)))
     one = np.float32(1)
-    outer_step(zeros, zeros, decode_mean(piece, mean), numbers, one, one)
+    outer_step(zeros, zeros, decode_mean(piece, mean), numbers, one, one, one)

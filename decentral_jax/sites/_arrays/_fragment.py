@@ -94,8 +94,8 @@ class Fragment(abc.ABC, Generic[LayoutKind]):
 
     def is_finite(self, part: int, body: Body) -> bool:
         arrays = jax.tree.leaves(self._from_bytes(part, body))
-        numbers = (x for x in arrays if x.dtype != np.uint8)
-        return all(np.isfinite(np.asarray(x, FLOAT)).all() for x in numbers)
+        numbers = np.concatenate([x.ravel() for x in arrays if x.dtype != np.uint8])
+        return bool(np.isfinite(numbers.astype(FLOAT)).all())
 
     def merge(
         self, changes: Sequence[Change], part: int, bodies: Sequence[Body]

@@ -31,6 +31,11 @@ FRAGMENT_UNIT = 2**21
 # reads all changes itself, as long as these have at most so many bytes, and are so few.
 UNMERGED_BYTES = 2**19
 MOST_SMALL_CHANGES = 8
+# These numbers suit 50 Mbit/s with a round trip of 60 ms.
+USUAL_REQUEST_BYTES = 375_000
+# On any link, a stage of a round also carries the headers and descriptions of all
+# sites.
+ROUND_BYTES = 8000
 
 
 class Sizes(NamedTuple):
@@ -63,14 +68,27 @@ class Sizes(NamedTuple):
 
 def default_numbers(shapes: Sequence[Sequence[int]]) -> dict[str, Any]:
     """Returns the field "streaming" of the manifest of a new run."""
+    return {"sizes": sizes_for(shapes, None)._asdict(), "rule": Rule()._asdict()}
+
+
+def sizes_for(shapes: Sequence[Sequence[int]], request_bytes: int | None) -> Sizes:
+    """Chooses the sizes of a new run; `request_bytes` is a result of `_link.agree`."""
     size = sum(map(math.prod, shapes))
+    # On a narrow link, requests are cheap, and so all sizes shrink.
+    scale = 1.0
+    if request_bytes is not None:
+        scale = min((request_bytes + ROUND_BYTES) / USUAL_REQUEST_BYTES, 1.0)
     # With two, a slow site can send one fragment while the other has its round.
-    count = min(max(round(math.sqrt(size / FRAGMENT_UNIT)), 2), MOST_FRAGMENTS)
-    sizes = Sizes(count)
-    change_bytes = max(size * sizes.bits // 8 // count, 1)
-    affordable = min(UNMERGED_BYTES // change_bytes, MOST_SMALL_CHANGES)
-    sizes = sizes._replace(most_unmerged=max(sizes.most_unmerged, affordable))
-    return {"sizes": sizes._asdict(), "rule": Rule()._asdict()}
+    count = min(max(round(math.sqrt(size / FRAGMENT_UNIT / scale)), 2), MOST_FRAGMENTS)
+    usual = Sizes(count)
+    change_bytes = max(size * usual.bits // 8 // count, 1)
+    affordable = min(int(scale * UNMERGED_BYTES) // change_bytes, MOST_SMALL_CHANGES)
+    return usual._replace(
+        most_unmerged=max(usual.most_unmerged, affordable),
+        smallest_part=int(scale * usual.smallest_part),
+        # Sites share the upload of the last model by sections.
+        section=min(max(int(scale * usual.section), size // 32), usual.section),
+    )
 
 
 class BlockSlab(NamedTuple):

@@ -32,8 +32,10 @@ from decentral_jax.sites._protocol._transfers import Sections
 def layouts_of(settings: dict[str, Any]) -> list[FragmentLayout]:
     """Returns how the model of a manifest is divided."""
     shapes = [like["shape"] for like in settings["leaves"].values()]
-    divide = _bands.divide if settings["outer"] == "flat" else _fragments.divide
-    return divide(shapes, Sizes(**settings["streaming"]["sizes"]))
+    sizes = Sizes(**settings["streaming"]["sizes"])
+    if settings["outer"] == "flat":
+        return _bands.divide(shapes, sizes, settings["streaming"].get("tile_width"))
+    return _fragments.divide(shapes, sizes)
 
 
 class BlockFragment(Fragment[BlockLayout]):
@@ -110,8 +112,16 @@ class FlatFragment(Fragment[BandLayout]):
     ) -> np.ndarray:
         # Shorter changes of slow sites lower the agreement, which makes up for them.
         params, momentum = piece.in_vector(self.params), piece.in_vector(self.momentum)
+        is_format_3 = "tile_width" not in self._settings["streaming"]
+        negligible = np.float32(0 if is_format_3 else flat_rule.NEGLIGIBLE)
         results = _flat_kernels.outer_step(
-            params, momentum, mean(), self._rule, timing.steps, timing.remaining
+            params,
+            momentum,
+            mean(),
+            self._rule,
+            timing.steps,
+            timing.remaining,
+            negligible,
         )
         params[:], momentum[:], sums = [np.asarray(x) for x in results]
         return sums

@@ -1,41 +1,43 @@
 """How sites divide a run's data through the store.
 
 A *claim* is a file with the whole `Division`. Claims are numbered, and each is decided
-by whoever first creates it, who must have read the one before. So no batch is handed
-out twice. It leaves a share only when records show that the model holds it. Clocks
+by whoever first creates it, who must have read the one before. So no example is in
+two shares. It counts only when records show that the model holds it. Clocks
 decide only how large a share is, and when a silent site loses its own.
 """
 
 import logging
 import math
-from collections.abc import Mapping
 from typing import NamedTuple
 
 from decentral_jax._core.wording import printable
 from decentral_jax.sites import _files as files
 from decentral_jax.sites._protocol import _division, _history
-from decentral_jax.sites._protocol._division import (
-    Batches,
-    Division,
-    Passes,
-    Share,
-    split,
-)
+from decentral_jax.sites._protocol._division import Division, Passes, Progress, Share
 from decentral_jax.sites._protocol._pace import Usual
 from decentral_jax.sites._protocol._requests import Get, Sleep, Steps
-from decentral_jax.sites._protocol._stock import Stock
+from decentral_jax.sites._protocol._spans import Spans
+from decentral_jax.sites._protocol._stock import Ledger, Stock
+from decentral_jax.sites._protocol._streaming_member import StreamingMember
 from decentral_jax.sites._protocol._transfers import decide
 from decentral_jax.sites._protocol._troubles import Troubles
 
 logger = logging.getLogger("decentral_jax.sites")
 
-# A site with a share writes a claim after so many seconds. If it misses so many in a
-# row, the others take its batches.
+# A site looks at the claims after so many seconds. If it has a share, it writes one
+# after its *lease*, which is at least as long. If it misses so many in a row, the
+# others take its examples.
 RENEWAL_SECONDS = 20.0
 MISSED_RENEWALS = 3
-# Seconds for which a site's stock lasts. It shrinks toward the end of the data, so that
-# all sites get there together.
-LEAST_STOCK, MOST_STOCK = 2.0, 60.0
+# A loop counts as hung after the time of a renewal, and of so many usual steps.
+HUNG_STEPS = 8
+# Seconds for which a site's stock lasts, which are also those of three leases. Claims
+# are never deleted, so the stock grows with the site's age. It shrinks toward the end
+# of the data, so that all sites get there together.
+LEAST_STOCK = 2.0
+FIRST_STOCK = 60.0
+MOST_STOCK = 1800.0
+STOCK_PER_AGE = 1 / 30
 # Until a site knows its speed, it takes so many batches, or this share of all.
 FIRST_BATCHES, FIRST_SHARE = 1000, 1 / 64
 SHORTEST_PAUSE = 0.05
@@ -71,9 +73,9 @@ def latest_claim(known: Claim | None = None) -> Steps[Claim | None]:
 
 
 def check_same(run: Passes, own: Passes) -> None:
-    """Raises if a site would read other batches than its run."""
+    """Raises if a site would read other examples than its run."""
     for name, theirs, ours in zip(Passes._fields, run, own, strict=True):
-        if theirs != ours:
+        if theirs != ours and name != "batch_size":
             raise ValueError(
                 f"the run reads its data with {name} = {theirs}, and this site with "
                 f"{ours}: pass the run's data and arguments to site.batches, or "
@@ -85,11 +87,10 @@ class Claims:
     """Keeps a site's stock filled, and knows how far the run is in its data.
 
     Args:
-      site: Its name.
+      member: The site's side of the protocol.
       stock: An empty one.
+      ledger: Likewise. The caller keeps it up to date.
       first: The division with which the site would begin.
-      counts: By site, how many of its batches the model holds at least. The caller
-        keeps them up to date.
       step: The seconds of the site's steps.
       poll: As in `Site`.
       troubles: Those of the site.
@@ -102,28 +103,32 @@ class Claims:
 
     def __init__(
         self,
-        site: str,
+        member: StreamingMember,
         stock: Stock,
+        ledger: Ledger,
         first: Division,
-        counts: Mapping[str, int],
         step: Usual,
         poll: float,
         troubles: Troubles,
     ):
-        self._site = site
+        self._member = member
+        self._site = member.site
         self._step = step
         self._poll = poll
         self._troubles = troubles
         self._claim = Claim(-1, first)
-        self._counts = counts
         self._own_number: int | None = None  # of the site's last claim
         self._renewed_at = self._looked_at = self._stocked_at = -math.inf
-        self._gives_up = False
-        self._best_total_rate = 0.0  # of the sites, in batches per second
+        self._age = 0.0  # seconds since its first claim
+        self._visits = 0  # of the stock; see `_is_hung`
+        self._visited_at = 0.0
+        self._claims_from = -math.inf  # a time before which it takes no examples
+        self._best_total_rate = 0.0  # of the sites, in examples per second
         self._duration = Usual()  # of a renewal
         # By site: its last claim, and for how long this site has seen no later one.
         self._silences: dict[str, tuple[int, float]] = {}
         self.stock = stock
+        self.ledger = ledger
         self.has_tried = False
         self.is_reading = True
         self.is_leaving = False
@@ -134,67 +139,81 @@ class Claims:
         return self._claim.division
 
     @property
-    def held(self) -> int:
-        """The batches that the model holds at least."""
-        return self.division.settled(self._counts).held
+    def settled(self) -> Division:
+        """The same, with what the site has learned since."""
+        division = self.division.settled(self._member.progress)
+        if self._is_outdated:
+            return division.cut(self._site)
+        return self.ledger.applied_to(division, self._site)
 
     @property
     def run_seconds(self) -> float:
-        """How long the sites need for all batches at their best; 0 if unknown."""
+        """How long the sites need for all examples at their best; 0 if unknown."""
         rate = self._best_total_rate
-        return self.division.passes.batches / rate if rate else 0.0
+        return self.division.passes.places / rate if rate else 0.0
 
     def step_of_data(self, last_step: int) -> int:
         """Spreads the steps over the data. The last one needs a complete claim."""
-        if self.division.is_complete:
+        division = self.division
+        if division.is_complete:
             return last_step
-        first, batches = self.division.first_step, self.division.passes.batches
-        step = first + int((last_step - first) * self._read / batches)
+        steps = last_step - division.first_step
+        total = division.batches * division.passes.batch_size
+        step = division.first_step + steps * (self._read - division.inherited) // total
         return min(step, last_step - 1)
-
-    def give_up(self) -> None:
-        """Lets the next claim return the site's share, for others to read."""
-        self._gives_up = True
 
     def keep_stocked(self) -> Steps[None]:
         """Claims batches before the stock runs out, until the site leaves."""
         self._take((yield from latest_claim()) or self._claim)
         yield from self._renew()
         self.has_tried = True
+        began = self._visited_at = yield Sleep(0.0)
         while not (self.is_leaving or self.division.is_complete):
-            yield Sleep(self._pause)
-            start = yield Sleep(0.0)
+            start = yield Sleep(self._pause)
+            self._age = start - began
             self._note_wait(start)
-            if self._gives_up:
-                yield from self._renew()
-                yield Sleep(2 * self._poll)  # so that waiting sites are faster
-                self._gives_up = False
-            elif self._is_due(start):
+            # A hung site falls silent, and so loses its share as a crashed one does.
+            if not self._is_hung(start) and self._is_due(start):
                 yield from self._renew()
                 self._duration.add((yield Sleep(0.0)) - start)
         yield from self._renew()
 
     @property
+    def _is_outdated(self) -> bool:
+        """Whether the stock's share is gone. A damaged claim leaves an older one."""
+        own = self.division.shares.get(self._site)
+        return own is None or own.renewed != self._own_number
+
+    @property
     def _read(self) -> int:
-        """The batches that the model holds, and this site's further ones."""
-        counts = {**self._counts, self._site: self.stock.trained}
-        return self.division.settled(counts).held
+        """The examples that are done, and those of this site's further steps."""
+        return self.settled.settled({self._site: Progress(0, self.stock.trained)}).done
+
+    @property
+    def _stock_seconds(self) -> float:
+        shares = self.division.shares
+        most = FIRST_STOCK
+        if all(share.lease for share in shares.values()):
+            most = min(max(STOCK_PER_AGE * self._age, FIRST_STOCK), MOST_STOCK)
+        rates = {site: x.rate * x.batch_size for site, x in shares.items()}
+        rates[self._site] = self._rate * self.stock.batch_size
+        left = self.division.passes.places - self._read
+        seconds_left = left / sum(rates.values()) if self._rate else 0.0
+        return min(max(seconds_left / 2, LEAST_STOCK, 8 * self._duration.value), most)
+
+    @property
+    def _lease(self) -> float:
+        return RENEWAL_SECONDS * max(self._stock_seconds // FIRST_STOCK, 1)
 
     @property
     def _wanted(self) -> int:
-        """The size of a full stock."""
-        batches = self.division.passes.batches
-        if not self.is_reading or self.is_leaving or self._gives_up:
+        """The batches of a full stock."""
+        if not self.is_reading or self.is_leaving:
             return 0
-        if not self._step.value:
-            return math.ceil(min(FIRST_BATCHES, FIRST_SHARE * batches + 1))
-        seconds_left = math.inf
-        if batches < math.inf:
-            rates = {site: x.rate for site, x in self.division.shares.items()}
-            rates[self._site] = self._rate
-            seconds_left = (batches - self._read) / sum(rates.values())
-        least = max(LEAST_STOCK, 8 * self._duration.value)
-        return math.ceil(self._rate * min(max(seconds_left / 2, least), MOST_STOCK))
+        if self._rate:
+            return math.ceil(self._rate * self._stock_seconds)
+        batches = self.division.passes.places / self.stock.batch_size
+        return math.ceil(min(FIRST_BATCHES, FIRST_SHARE * batches + 1))
 
     @property
     def _rate(self) -> float:
@@ -205,7 +224,15 @@ class Claims:
         """Seconds until the next look at the stock."""
         seconds = self._wanted * self._step.value / 8
         pause = min(max(seconds, SHORTEST_PAUSE), self._poll)
-        return pause if self.division.has_free_batches else self._poll
+        return pause if self.division.has_free_examples else self._poll
+
+    def _is_hung(self, now: float) -> bool:
+        """Returns whether the site's loop has stayed away from the stock for long."""
+        if self.stock.visits != self._visits:
+            self._visits = self.stock.visits
+            self._visited_at = now
+        longest = max(self._lease, HUNG_STEPS * self._step.value)
+        return self.is_reading and now - self._visited_at > longest
 
     def _is_due(self, now: float) -> bool:
         is_about_right = self._wanted / 2 <= len(self.stock) <= 2 * self._wanted
@@ -224,73 +251,80 @@ class Claims:
             if found == content:
                 break
             self._take(Claim(number, _division.decode(found) or self.division))
+        if proposal.has_free_examples and not self.division.has_free_examples:
+            # Others go first, or a broken site could keep taking the last examples.
+            self._claims_from = (yield Sleep(0.0)) + 2 * self._poll
         self._claim = Claim(number, proposal)
         self._own_number, self._renewed_at = number, now
-        rate = sum(share.rate for share in proposal.shares.values())
+        rate = sum(x.rate * x.batch_size for x in proposal.shares.values())
         self._best_total_rate = max(self._best_total_rate, rate)
         if own := proposal.shares.get(self._site):
-            self.stock.add(split(own.batches, self.stock.end - own.before)[1])
+            self.stock.add(own.divided(self.stock.end)[1].places)
+            self.ledger.forget_before(own.before)
 
     def _take(self, claim: Claim) -> None:
         """Notes a claim of another site."""
         check_same(claim.division.passes, self.division.passes)
         self._claim = claim
-        own = claim.division.shares.get(self._site)
-        if own is None or own.renewed != self._own_number:
-            if self.stock:
-                logger.warning(
-                    "the others have not heard of this site for a while, and have "
-                    "taken its batches, of which some may now be read twice"
-                )
-            self.stock.drop()
+        if self._is_outdated and self.stock:
+            logger.info(
+                "the others have not heard of this site for a while, and have taken "
+                "its batches, of which some may now be read twice"
+            )
+            self.stock.shorten(0)
 
     def _proposal(self, now: float) -> Division | None:
         """Returns the next division, or None if the last one will do."""
-        site, wanted = self._site, self._wanted
-        settled = division = self.division.settled(self._counts)
+        site, wanted, last = self._site, self._wanted, self.division
+        known = division = last.settled(self._member.progress)
         for other in self._silent_sites(now):
             division = division.cut(other)
-        own = division.shares.get(site)
-        # After a damaged claim, the share may be an older one than the stock's.
-        is_outdated = own and own.renewed != self._own_number
-        if self.is_leaving or self._gives_up or is_outdated:
-            self.stock.drop()
-            division = division.cut(site)
-        elif len(self.stock) > 2 * wanted:
+        if len(self.stock) > 2 * wanted:
             self.stock.shorten(wanted)
-        division = division.cut(site, self.stock.end)
+        division = division.cut(site, 0 if self._is_outdated else self.stock.end)
 
-        share = division.shares.get(site) or Share([], self.stock.end, 0, 0.0)
-        rate = float(f"{self._rate:.3g}")
-        share = share._replace(renewed=self._claim.number + 1, rate=rate)
-        division = division.extended(site, share, max(wanted - len(self.stock), 0))
-
-        def batches(division: Division) -> dict[str, Batches]:
-            return {site: share.batches for site, share in division.shares.items()}
-
-        is_overdue = now - self._renewed_at >= RENEWAL_SECONDS
-        has_news = batches(division) != batches(settled) or (
-            division.shares.keys() != self.division.shares.keys()
+        empty = Share([], self.stock.batch_size, self.stock.end)
+        share = division.shares.get(site, empty)
+        is_overdue = now - self._renewed_at >= min(share.lease, self._lease)
+        is_low = len(self.stock) < wanted / 2
+        refills = (is_low or is_overdue) and now >= self._claims_from
+        share = share._replace(
+            renewed=self._claim.number + 1,
+            rate=float(f"{self._rate:.3g}"),
+            lease=self._lease,
         )
-        return division if has_news or (is_overdue and share.batches) else None
+        further = max(wanted - len(self.stock), 0) if refills else 0
+        division = division.extended(site, share, further)
+        has_news = _places(division) != _places(known)
+        # Only now, so that the site does not get back what it has just dropped.
+        division = self.ledger.applied_to(division, site)
+        if self.is_leaving:
+            division = division.cut(site)
+        has_news |= division.shares.keys() != last.shares.keys()
+        has_news |= division.has_free_examples != last.has_free_examples
+        if not (has_news or (is_overdue and share.places)):
+            return None
+        return division._replace(rounds=max(last.rounds or 0, self._member.rounds_read))
 
     def _silent_sites(self, now: float) -> list[str]:
         """Notes a look, and returns the sites that have lost their shares."""
         # While this site could not reach the store, the others may have failed, too.
         seconds = min(now - self._looked_at, RENEWAL_SECONDS)
         self._looked_at, before, self._silences = now, self._silences, {}
+        silent = []
         for site, share in self.division.shares.items():
             number, silence = before.get(site, (None, 0.0))
             silence = silence + seconds if number == share.renewed else 0.0
             self._silences[site] = share.renewed, silence
-        limit = MISSED_RENEWALS * RENEWAL_SECONDS
-        silent = (site for site, (_, x) in self._silences.items() if x >= limit)
-        return [site for site in silent if site != self._site]
+            limit = MISSED_RENEWALS * (share.lease or RENEWAL_SECONDS)
+            if silence >= limit and site != self._site:
+                silent.append(site)
+        return silent
 
     def _note_wait(self, now: float) -> None:
         """Notes if the site lacks batches for longer than a crash explains."""
-        has_batches = self.stock or self.stock.present is not None
-        if has_batches or not self.is_reading or self._stocked_at == -math.inf:
+        is_waiting = self.is_reading and self.stock.is_used_up
+        if not is_waiting or self._stocked_at == -math.inf:
             self._stocked_at = now
             self._troubles.clear("no_batches")
         elif now - self._stocked_at > 2 * MISSED_RENEWALS * RENEWAL_SECONDS:
@@ -298,7 +332,11 @@ class Claims:
                 "no_batches",
                 now,
                 "this site has waited %.0f seconds for the model to get the last "
-                "batches, from %s: if such a site hangs, end it",
+                "batches, from %s: if such a site is too slow, end it",
                 now - self._stocked_at,
-                printable(", ".join(self.division.settled(self._counts).shares)),
+                printable(", ".join(self.settled.shares)),
             )
+
+
+def _places(division: Division) -> dict[str, Spans]:
+    return {site: share.places for site, share in division.shares.items()}

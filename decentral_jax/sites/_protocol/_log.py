@@ -100,6 +100,17 @@ class Model(Protocol):
         ...
 
 
+def max_change_bytes(fragment: Fragment) -> int:
+    """Returns the limit for the file that describes a change."""
+    return files.MAX_SEAL_BYTES + files.DIGEST_BYTES * len(fragment.part_bytes)
+
+
+def with_untrained(record: Record) -> list[Change]:
+    """Returns the changes that come with untrained leaves, the foremost first."""
+    changes = [x for x in record.changes.values() if x.untrained and x.weight > 0]
+    return sorted(changes, key=lambda x: -x.step)
+
+
 class _PartialMean(NamedTuple):
     """A mean, and what has gone into it."""
 
@@ -200,14 +211,19 @@ class Follower:
         while self.position.round < min(goal, self._until):
             if (content := (yield from self._get_record())) is None:
                 return
-            if self.position.round - start >= self._long_replay:
-                start = self.position.round
-                logger.warning(
-                    "this site still replays old rounds, now round %d. If its link is "
-                    "too slow to gain on the others, the run needs a longer period",
-                    start,
-                )
+            start = self._note_replay(start)
             yield from self._follow(content)
+
+    def _note_replay(self, start: int) -> int:
+        """Warns of a long replay since a round; returns the round to count from."""
+        if self.position.round - start < self._long_replay:
+            return start
+        logger.warning(
+            "this site still replays old rounds, now round %d. If its link is too slow "
+            "to gain on the others, the run needs a longer period",
+            self.position.round,
+        )
+        return self.position.round
 
     def _get_record(self) -> Steps[bytes | None]:
         return (yield Get(files.record_key(self.position.round), files.MAX_JSON_BYTES))
@@ -280,8 +296,8 @@ class Follower:
     def _get_untrained(self, record: Record) -> Steps[bytes | None]:
         """Returns the untrained leaves of the foremost site whose file is intact."""
         length = len(self.untrained or b"")
-        for change in sorted(record.changes.values(), key=lambda x: -x.step):
-            if length and change.untrained and change.weight > 0:
+        for change in with_untrained(record):
+            if length and change.untrained:
                 key = files.untrained_key(self.position.round, change.site)
                 content = yield from self._verified(key, change.untrained, length)
                 if len(content or b"") == length:
@@ -319,8 +335,7 @@ class Follower:
 
     @property
     def _max_change_bytes(self) -> int:
-        parts = len(self._fragment.part_bytes)
-        return files.MAX_SEAL_BYTES + files.DIGEST_BYTES * parts
+        return max_change_bytes(self._fragment)
 
     def _get_part(self, site: str, part: int, digest: str) -> Steps[bytes | None]:
         """Returns a part of a change; None if it is missing, and b"" if unsound."""
@@ -415,11 +430,8 @@ class Follower:
         if len(merged) < len(self._fragment.part_bytes):
             return False
         changes = [*record.changes.values()]
-        # A site that has slept may merge a round again after its clean-up, with other
-        # rounding. The clean-up deletes changes first, so one that is still there
-        # shows that these parts are the original ones.
         key = files.site_key(self.position.round, changes[0].site, "change")
-        if not (yield Exists(key)):
+        if not (yield from self._are_original(merged, key)):
             return False
         mean = self._fragment.new_mean([change.weight for change in changes])
         for part, (header, body) in enumerate(map(files.unseal, merged)):
@@ -427,6 +439,15 @@ class Follower:
             record.left_out.update(dict.fromkeys(header["without"], "partly damaged"))
         yield Compute(lambda: self._fragment.apply(changes, mean, record.step))
         return True
+
+    def _are_original(self, merged: list[bytes], change_key: str) -> Steps[bool]:
+        """Returns whether merged parts are those that all other sites have applied.
+
+        A site that has slept may merge a round again after its clean-up, with other
+        rounding. The clean-up deletes changes first, so one that is still there after
+        the parts were read shows that these are the original ones.
+        """
+        return (yield Exists(change_key))
 
     def _collect_merged(self, record: Record) -> Steps[list[bytes | None]]:
         """Returns the results of `_merged` for each part."""
@@ -478,11 +499,11 @@ class Follower:
 
     # Snapshots
 
-    def _load_later_snapshot(self) -> Steps[bool]:
-        """Loads the latest intact snapshot, if it is ahead of the model."""
+    def _load_later_snapshot(self, lead: int = 0) -> Steps[bool]:
+        """Loads the latest intact snapshot, if it is more than `lead` rounds ahead."""
         numbers = filter(None, map(files.round_in, (yield List("snapshots"))))
         for number in sorted((x for x in numbers if x <= self._until), reverse=True):
-            if number <= self.position.round:
+            if number <= self.position.round + lead:
                 break
             content = yield Get(files.snapshot_key(number), files.MAX_JSON_BYTES)
             room = self.model.new_sections()

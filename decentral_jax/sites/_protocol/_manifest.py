@@ -67,6 +67,24 @@ def parse_manifest(content: bytes) -> dict[str, Any]:
     return manifest
 
 
+def read_manifest() -> Steps[bytes | None]:
+    """Returns the manifest as the run began with it, also if an editor has saved it.
+
+    Its digest begins the chain of records, and is the seed of the examples' order.
+    """
+    content = yield Get(files.MANIFEST, files.MAX_JSON_BYTES)
+    copy = content and (yield Get(files.MANIFEST_COPY, files.MAX_JSON_BYTES))
+    if not (content and copy) or copy == content:
+        return content
+    record = yield Get(files.record_key(0), files.MAX_JSON_BYTES)
+    try:
+        first_digest = files.decode_record(record or b"", 0).previous
+        is_same = files.from_json(copy) == files.from_json(content)
+    except ValueError:
+        return content
+    return copy if is_same and first_digest == files.digest_of(copy) else content
+
+
 def first_step_of(manifest: dict[str, Any]) -> int:
     """Returns the step at which a run begins: 0, unless it is a fork."""
     return manifest.get("origin", {}).get("first_step", 0)
@@ -86,7 +104,7 @@ def agree_on_manifest(
     Raises:
       ValueError: If the run has other settings.
     """
-    content = yield Get(files.MANIFEST, files.MAX_JSON_BYTES)
+    content = yield from read_manifest()
     if content is None:
         content = yield from begin_run(site, settings, first, poll, untrained)
     manifest = parse_manifest(content)
@@ -127,7 +145,8 @@ def begin_run(
     # Readers of format 1 must not open a run that they would misunderstand.
     new = {name: settings.get(name) for name in files.FIELDS_OF_FORMAT_2}
     number = 2 if settings["period"] is None or any(new.values()) else 1
-    number = 3 if settings.get("outer") == "flat" else number
+    if settings.get("outer") == "flat" or "data" in settings.get("origin", {}):
+        number = 4
     stored = {name: x for name, x in settings.items() if x or name not in new}
     # With the site's random digits, no other run has this manifest.
     proposal = files.to_json({"format": number, **stored, **digests, "begun_by": site})

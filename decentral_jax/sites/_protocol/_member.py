@@ -220,8 +220,7 @@ class Member(Follower):
         parts = range(len(self._fragment_of(number).part_bytes))
         sent = yield Together([send(k) for k in parts], UPLOADS)
         digests, norms = zip(*sent, strict=True)
-        header = files.fields_of(change._replace(squared_norm=sum(norms)))
-        content = files.seal(header, files.join_digests(digests))
+        content = files.encode_change(change._replace(squared_norm=sum(norms)), digests)
         yield from write(files.site_key(number, self.site, "change"), content)
         yield Together(held)
         return content

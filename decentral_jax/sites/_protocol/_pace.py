@@ -51,6 +51,11 @@ class Usual:
         self._values: collections.deque[float] = collections.deque(maxlen=5)
         self.value = 0.0
 
+    @property
+    def is_robust(self) -> bool:
+        """Whether it has so many measurements that two outliers do not matter."""
+        return len(self._values) == self._values.maxlen
+
     def add(self, value: float) -> None:
         self._values.append(value)
         self.value = statistics.median_low(self._values)
@@ -123,6 +128,7 @@ class Pace:
         self._bytes_per_hour = bytes_per_hour
         self.step = Usual()
         self.upload = Usual()  # of a change, with its compression
+        self.look = Usual()  # for a record
         self.follow = Usual()  # from a record to its result
         self._listed_follow = Usual()  # in the rounds that have listed the site
         self.round = Usual()  # from one result to the next
@@ -237,7 +243,8 @@ class Pace:
         """The shortest round with which this site keeps up, if nobody waits for it."""
         if self.is_expected:
             return 0.0
-        return MARGIN * max(self.follow.value, self._exchange / self._fragments)
+        replay = self.look.value + self.follow.value
+        return MARGIN * max(replay, self._exchange / self._fragments)
 
     @property
     def needed_for_cap(self) -> float:
@@ -289,6 +296,12 @@ class Pace:
         usual = rounds * max(self.round.value, self.shortest_round) / self.step.value
         return max(math.ceil(OVERDUE * usual), OVERDUE_STEPS)
 
+    @property
+    def stall(self) -> float:
+        """How long a round stalls the loop at least; 0 while rounds may compile."""
+        stalls = [*self.stalls]
+        return min(stalls) if len(stalls) == self.stalls.maxlen else 0.0
+
     def rounds_to_offer(self, number: int, age: float) -> list[int]:
         """Returns the rounds for which to send now, given the open one and its age."""
         usual = max(self.round.value, SHORTEST_PAUSE)
@@ -296,7 +309,7 @@ class Pace:
             # A pause comes before the exchange, where it does not delay the result.
             if age < self.shortest_round - self._exchange:
                 return []
-            # Nobody waits for a newcomer, which could be a little late in every round.
+            # The open round may end before it has heard of a newcomer.
             may_send_ahead = self._overlap and self._fragments > 1
             is_new = may_send_ahead and self._others and not self._is_listed
             return [number, number + 1] if is_new else [number]
@@ -312,13 +325,12 @@ class Pace:
         seconds = self.round.value or math.inf
         up, down = (x / seconds for x in self._bytes)
         busy = min(self._exchange / seconds, 1.0)
-        period = paying_period(self.run_steps)
+        # Early steps may compile or evaluate, and nothing corrects a pause once begun.
+        period = paying_period(self.run_steps) if self.step.is_robust else 0.0
         paying = max(period * self.step.value / self._fragments, SHORTEST_PAUSE)
         paying *= self._overlap
-        stalls = [*self.stalls]
-        stall = min(stalls) if len(stalls) == self.stalls.maxlen else 0.0
-        numbers = self._seconds, paying, stall / MOST_STALL
+        numbers = self._seconds, paying, self.stall / MOST_STALL
         numbers += delay, agreement, busy, up, down
         # Four digits keep the records short.
         rounded = [float(f"{x:.4g}") for x in numbers]
-        return Report(float(self.is_prompt), *rounded)._replace(time=round(time))
+        return Report(float(self.is_prompt), *rounded)._replace(time=round(time, 0))

@@ -5,12 +5,13 @@ over, each for the open round or for a later one.
 """
 
 import dataclasses
+import logging
 import math
 from collections.abc import Callable
 
 from decentral_jax.sites import _files as files
 from decentral_jax.sites._files import Change, Record
-from decentral_jax.sites._protocol._division import batch_counts_in
+from decentral_jax.sites._protocol._division import Progress, progress_in
 from decentral_jax.sites._protocol._log import Model
 from decentral_jax.sites._protocol._member import (
     Compressor,
@@ -19,7 +20,14 @@ from decentral_jax.sites._protocol._member import (
     sites_with,
 )
 from decentral_jax.sites._protocol._pace import Pace, Report
+from decentral_jax.sites._protocol._read_ahead import (
+    FIRST_ROUNDS,
+    Group,
+    most_rounds,
+    read_rounds,
+)
 from decentral_jax.sites._protocol._requests import (
+    Create,
     Exists,
     Get,
     Sleep,
@@ -28,6 +36,8 @@ from decentral_jax.sites._protocol._requests import (
 )
 from decentral_jax.sites._protocol._transfers import upload
 from decentral_jax.sites._protocol._troubles import Troubles
+
+logger = logging.getLogger("decentral_jax.sites")
 
 # A snapshot has the bytes of 30 changes of the whole model, and shares the link with
 # exchanges that never pause.
@@ -66,8 +76,8 @@ class StreamingMember(Member):
     Attributes:
       step: The site's present step.
       open_until: Below this step, the site continues a settled log.
-      batch_counts: By site, how many of its batches the model holds, as far as the
-        records tell that this site has read.
+      progress: By site, which of its batches the model holds, as far as the records
+        tell that this site has read.
       opened: The time at which the present round has opened for this site.
       is_idle: Whether the site has neither a batch nor steps to hand in.
       should_stop: Set it to end `follow` between two rounds.
@@ -86,12 +96,13 @@ class StreamingMember(Member):
         self._pace = pace
         self.manifest_digest = self.position.digest
         self._long_replay = 2 * self.snapshot_interval
+        self._read_ahead: dict[str, bytes] = {}  # files of the present round, by key
         self._offered: dict[int, bytes | None] = {}  # by round: its file, once stored
         self._last_mergers: list[str] = []
         self._hurry_heard_at: float | None = None  # a time; see `_note_hurry`
         self.step = 0
         self.open_until = 0
-        self.batch_counts: dict[str, int] = {}
+        self.progress: dict[str, Progress] = {}
         self.opened = 0.0
         self.is_idle = False
         self.should_stop = False
@@ -102,11 +113,43 @@ class StreamingMember(Member):
         return SNAPSHOT_PERIODS * len(self.model.fragments)
 
     @property
+    def rounds_read(self) -> int:
+        """The rounds of the model, with one that is just being applied."""
+        return self.position.round + (self.position.round in self._listed)
+
+    @property
     def writes_snapshot(self) -> bool:
         """Whether a snapshot is due, and it is this site's turn."""
         turn, rest = divmod(self.position.round, self.snapshot_interval)
         writers = self._last_mergers
         return not rest and bool(writers) and writers[turn % len(writers)] == self.site
+
+    def catch_up(self, goal: float = math.inf) -> Steps[None]:
+        """Replays growing groups of rounds, until one reaches the end of the log.
+
+        The run may have gone on by then. To insist on its last round would keep a
+        distant site out for ever.
+        """
+        untrained = len(self.untrained or b"")
+        most = most_rounds(self.model, untrained)
+        warned_at = self.position.round
+
+        def read(first: int, count: int) -> Steps[Group]:
+            numbers = range(first, first + min(count, most))
+            return read_rounds(numbers, self.model, untrained)
+
+        group = yield from read(self.position.round, FIRST_ROUNDS)
+        while group.is_whole and self.position.round < goal:
+            following = read(group.numbers.stop, 4 * len(group.numbers))
+            _, group = yield Together([self._replay(group), following])
+            warned_at = self._note_replay(warned_at)
+            # A snapshot has the bytes of half the rounds between two of them.
+            yield from self._load_later_snapshot(lead=self.snapshot_interval // 2)
+            if self.position.round > group.numbers.start:
+                group = yield from read(self.position.round, len(group.numbers))
+        yield from self._replay(group)
+        if self.position.round > group.numbers.start + len(group.rounds):
+            yield from self.catch_up(goal)  # from a snapshot that has replaced a round
 
     def offer(self, number: int, change: Change, compress: Compressor) -> Steps[None]:
         """Uploads a change for the open round or a later one."""
@@ -114,7 +157,8 @@ class StreamingMember(Member):
         start = yield Sleep(0.0)
         own = change._replace(previous=self._base)
         at_once = number == self.position.round and self._is_small_round
-        self._offered[number] = yield from self._deliver(number, own, compress, at_once)
+        writes = [self._deliver(number, own, compress, at_once), self._announce(number)]
+        self._offered[number], _ = yield Together(writes)
         self._pace.upload.add((yield Sleep(0.0)) - start)
 
     def follow(self, after_round: Callable[[int, Record], Steps[None]]) -> Steps[None]:
@@ -135,6 +179,21 @@ class StreamingMember(Member):
         """Waits until the open round has no change of this site."""
         while self.position.round in self._offered and not self.is_settled:
             yield Sleep(self._pace.tick)
+
+    def _replay(self, group: Group) -> Steps[None]:
+        while past := group.rounds.get(self.position.round):
+            self._read_ahead = past.files
+            self._downloaded |= past.files
+            yield from self._follow(past.record, group.seconds / len(group.rounds))
+        self._read_ahead = {}
+        if group.rounds:
+            message = "this site has replayed the run up to round %d, step %d"
+            logger.info(message, *self.position[:2])
+
+    def _announce(self, number: int) -> Steps[None]:
+        """Asks a round to wait for a newcomer, whom fewer sites would always outrun."""
+        if self._pace.is_prompt and not self._pace.is_expected:
+            yield Create(files.site_key(number, self.site, "joins"), b"")
 
     @property
     def _base(self) -> str:
@@ -183,12 +242,13 @@ class StreamingMember(Member):
 
     def _note_record(self, record: Record) -> None:
         super()._note_record(record)
-        self.batch_counts |= batch_counts_in(record)
+        self.progress |= progress_in(record)
         self._pace.note_record(self.site, record.changes.values())
         self._pace.note_traffic(*self._traffic_of(record))
 
-    def _follow(self, content: bytes) -> Steps[Record]:
-        start = yield Sleep(0.0)
+    def _follow(self, content: bytes, seconds_ahead: float = 0.0) -> Steps[Record]:
+        """`seconds_ahead` is the round's share of the time of reading ahead."""
+        start = (yield Sleep(0.0)) - seconds_ahead
         record = yield from super()._follow(content)
         is_merged = self._is_merged(len(record.changes))
         self._pace.note_follow((yield Sleep(0.0)) - start, is_merged)
@@ -205,12 +265,20 @@ class StreamingMember(Member):
 
             def read(part: int) -> Steps[bytes | None]:
                 limit = limits[part] + files.MAX_SEAL_BYTES
-                return (yield Get(files.merged_key(number, part), limit))
+                key = files.merged_key(number, part)
+                return self._read_ahead.get(key) or (yield Get(key, limit))
 
             parts = yield Together([read(k) for k in range(len(limits))], width=16)
             if all(part and files.is_intact(part) for part in parts):
                 return parts
         return (yield from super()._collect_merged(record))
+
+    def _are_original(self, merged: list[bytes], change_key: str) -> Steps[bool]:
+        keys = (files.merged_key(self.position.round, k) for k in range(len(merged)))
+        is_read_ahead = merged == [*map(self._read_ahead.get, keys)]
+        if is_read_ahead and change_key in self._read_ahead:
+            return True
+        return (yield from super()._are_original(merged, change_key))
 
     def _traffic_of(self, record: Record) -> tuple[float, float]:
         """Returns this site's bytes up and down in the present round.
@@ -367,7 +435,8 @@ class StreamingMember(Member):
             return sorted(sites - state.changes.keys())
 
         def expected() -> set[str]:
-            present = self._pace.expected - sites_with(state.names, "leaves")
+            present = self._pace.expected | sites_with(state.names, "joins")
+            present -= sites_with(state.names, "leaves")
             return present | sites_with(state.names, "change")
 
         def read(sites: list[str]) -> Steps[None]:
@@ -406,7 +475,9 @@ class StreamingMember(Member):
 
     def _look(self) -> Steps[bytes | None]:
         """Returns the round's record, or notes that it is not there yet."""
+        start = yield Sleep(0.0)
         content = yield from self._get_record()
+        self._pace.look.add((yield Sleep(0.0)) - start)
         self._has_awaited_record |= content is None
         return content
 

@@ -8,7 +8,7 @@ is in `_pace`. Each fragment goes through these phases, and only here:
                                      +--if finishing--> DEFERRED --Receive--> IDLE
 
 News of a round without the site's change, or of its divergence, makes a fragment of any
-phase ARRIVED, with no steps to keep.
+phase ARRIVED, with no steps to keep. But a round without any steps leaves it IDLE.
 """
 
 import dataclasses
@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from decentral_jax.sites._protocol._pace import MOST_OFFERS
 from decentral_jax.sites._protocol._pacing import Action, Counter
+from decentral_jax.sites._protocol._spans import Ends
 
 
 class News(NamedTuple):
@@ -26,14 +27,14 @@ class News(NamedTuple):
     round: int  # the open one
     step: int  # of the run
     is_settled: bool  # whether each fragment has been exchanged at that step
-    # The fragments that have changed since the last news, each with the share to keep
-    # of the steps since it was sent.
-    arrivals: list[tuple[int, float]]
+    # The fragments that have had a round since the last news, each with the share to
+    # keep of the steps since it was sent, and with whether that round has changed it.
+    arrivals: list[tuple[int, float, bool]]
     divergences: int  # in a row, if one of these rounds has found the site diverged
     wanted: list[int]  # rounds for which to send now
     longest_delay: int  # in steps
     # Of a site that reads `Site.batches`.
-    batch: int | None = None  # for the next step
+    batch: Ends | None = None  # its places, for the next step
     awaits_batch: bool = False
     # If the run ends with its data: how far it is in that, and where it ends.
     data_step: int | None = None
@@ -46,6 +47,7 @@ class Send(NamedTuple):
     round: int
     steps: int
     weight: float
+    batches: int  # of `Site.batches`, that these steps have used
 
 
 class Receive(NamedTuple):
@@ -87,11 +89,13 @@ class FragmentState:
     phase: Phase = Phase.IDLE
     steps: int = 0  # that its next change will hold
     weight: float = 0.0  # of these steps, as far as they are checked
+    batches: int = 0  # that they have used
     kept: float = 0.0  # share of these steps to add to a result that has arrived
     has_sent_last_steps: bool = False  # of a site that finishes
 
     def begin_change(self) -> None:
-        self.steps, self.weight = 0, 0.0
+        self.steps = self.batches = 0
+        self.weight = 0.0
 
 
 class StreamingPacing(Counter):
@@ -123,8 +127,8 @@ class StreamingPacing(Counter):
         return max(state.steps for state in self._fragments)
 
     @property
-    def batch(self) -> int | None:
-        """The number of the batch for the next step, as of the last news."""
+    def batch(self) -> Ends | None:
+        """The places of the batch for the next step, as of the last news."""
         return None if self.is_at_end else self._news.batch
 
     @property
@@ -143,6 +147,8 @@ class StreamingPacing(Counter):
     def use_batch(self) -> bool:
         """Returns whether a step has used up `batch`. A lost one leaves it in place."""
         is_lost, self.is_next_step_lost = self.is_next_step_lost, False
+        for state in self._fragments:
+            state.batches += not is_lost
         return not is_lost
 
     def note_step(self) -> None:
@@ -161,9 +167,11 @@ class StreamingPacing(Counter):
         self.step = max(self.step, news.data_step or 0)
         self._num_steps = news.last_step or self._num_steps
         self._offered = {number for number in self._offered if number >= news.round}
-        for fragment, kept in news.arrivals:
+        for fragment, kept, has_changed in news.arrivals:
             state = self._fragments[fragment]
-            if state.phase is not Phase.ARRIVED:
+            if state.phase is Phase.SENT or (
+                has_changed and state.phase is not Phase.ARRIVED
+            ):
                 # If it was not sent, the site's steps in it have missed the round.
                 state.kept = kept if state.phase is Phase.SENT else 0.0
                 state.phase = Phase.ARRIVED
@@ -293,7 +301,7 @@ class StreamingPacing(Counter):
             # Otherwise, the change would undo what that round has brought.
             yield Receive(fragment, state.kept)
             state.phase = Phase.IDLE
-        yield Send(number, state.steps, state.weight)
+        yield Send(number, state.steps, state.weight, state.batches)
         self._offered.add(number)
         state.phase = Phase.SENT
         state.has_sent_last_steps = self.is_finishing

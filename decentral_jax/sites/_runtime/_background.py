@@ -10,7 +10,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from decentral_jax.sites import _files as files
 from decentral_jax.sites._files import Record
-from decentral_jax.sites._protocol import _kept, _snapshots
+from decentral_jax.sites._protocol import _kept, _link, _snapshots
 from decentral_jax.sites._protocol._manifest import (
     agree_on_manifest,
     first_step_of,
@@ -52,6 +52,7 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
     Attributes:
       troubles: What goes wrong at the site.
       stored: The run's manifest, if it had one at that check.
+      request_bytes: The result of `_link.agree`.
       model: The common model, from `use_arrays`.
       own: The site's changes, likewise.
       member: Its side of the protocol, which exists when `join` has ended.
@@ -68,6 +69,7 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
         self._driver = driver
         self._timing = timing
         self.stored: Settings = {}
+        self.request_bytes: int | None = None
         self.troubles = driver.troubles
         self.reviewer = Reviewer(name)
         self._twins = Twins(name)
@@ -97,6 +99,14 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
         """Returns the numbers of `Site.status` that only the first process has."""
         troubles = {f"trouble/{name}": 1 for name in self.troubles.present}
         return {**dataclasses.asdict(self._driver.traffic), **troubles}
+
+    def agree_on_link(self) -> None:
+        """Starts to find `request_bytes`, for a new run."""
+
+        def agree() -> Steps[None]:
+            self.request_bytes = yield from _link.agree(self._name, self._timing.poll)
+
+        self._task = self._driver.start(agree())
 
     def use_arrays(self, model: ModelKind, own: Any) -> None:
         """Takes the arrays, which depend on `stored`. Call it before `join`."""

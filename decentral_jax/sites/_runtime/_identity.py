@@ -32,6 +32,7 @@ class RunGuard:
         self._manifest: bytes | None = None
         self._version: Any = None  # of the manifest's file, when it was last compared
         self._checked_at = 0.0
+        self._last_record = MANIFEST_COPY  # a key, which sorts before those of records
 
     def answer(self, request: Request) -> Any:
         """Sends a request once; see `_check` for its errors."""
@@ -47,10 +48,16 @@ class RunGuard:
                     self._manifest = found
                 case Create(key, content) if key == MANIFEST:
                     self._manifest = content
+        if (
+            found
+            and isinstance(request, Get | Create)
+            and request.key.startswith("rounds/")
+        ):
+            self._last_record = max(self._last_record, request.key)
         return found
 
     def _check(self) -> None:
-        """Raises a `ValueError` for another run, and an `OSError` for a lost folder.
+        """Raises a `ValueError` if the run is gone, and an `OSError` for a lost folder.
 
         A bucket that is unavailable fails. A share that has been unmounted looks like
         an empty folder instead, in which a site would continue without the others.
@@ -63,6 +70,12 @@ class RunGuard:
             raise OSError(
                 f"{MANIFEST} has vanished from {self._store.prefix}: check that this "
                 "folder is still mounted."
+            )
+        # A rule of the bucket may have deleted only old files, which no site needs now.
+        if found is None and self._metadata(self._last_record) is None:
+            raise ValueError(
+                "the run at this address has been deleted: restore it from a backup, "
+                "or start this job again for a new run."
             )
         version = found and (found["e_tag"], found["last_modified"], found["size"])
         if version and version != self._version:

@@ -16,8 +16,12 @@ from decentral_jax.sites._arrays import _plain_model
 from decentral_jax.sites._arrays._scratch import Scratch
 from decentral_jax.sites._protocol import _history, _kept
 from decentral_jax.sites._protocol._log import Follower
-from decentral_jax.sites._protocol._manifest import RESTORE, parse_manifest
-from decentral_jax.sites._protocol._requests import Exists, Get, Result, Steps
+from decentral_jax.sites._protocol._manifest import (
+    RESTORE,
+    parse_manifest,
+    read_manifest,
+)
+from decentral_jax.sites._protocol._requests import Exists, Result, Steps
 from decentral_jax.sites._runtime._store import FIRST_PATIENCE, Driver, open_store
 from decentral_jax.sites._settings import Settings
 
@@ -33,6 +37,7 @@ class StoredModel(NamedTuple):
 
     step: int
     leaf: Callable[[str], np.ndarray]  # returns a copy, by its name
+    rounds: int | None = None  # that it includes; unknown for a kept model
 
 
 def model_of(follower: Follower, settings: Settings) -> StoredModel:
@@ -45,7 +50,7 @@ def model_of(follower: Follower, settings: Settings) -> StoredModel:
     def leaf(name: str) -> np.ndarray:
         return model.leaf(numbers[name]) if name in numbers else untrained[name].copy()
 
-    return StoredModel(follower.position.step, leaf)
+    return StoredModel(follower.position.step, leaf, follower.position.round)
 
 
 class Reader:
@@ -74,7 +79,7 @@ class Reader:
     def has_run(self) -> bool:
         def get() -> Steps[bytes | None]:
             has_copy = yield Exists(files.MANIFEST_COPY)
-            content = yield Get(files.MANIFEST, files.MAX_JSON_BYTES)
+            content = yield from read_manifest()
             if has_copy and content is None:
                 raise ValueError(f"the run has lost its {files.MANIFEST}: {RESTORE}")
             return content

@@ -1,8 +1,10 @@
 """Connects a site's claims of batches with its steps and its rounds."""
 
-from decentral_jax.sites._files import Record
+from decentral_jax.sites._files import Change, Record
 from decentral_jax.sites._protocol._claims import Claims, check_same
 from decentral_jax.sites._protocol._division import Passes
+from decentral_jax.sites._protocol._pacing import LASTING
+from decentral_jax.sites._protocol._spans import to_ends
 from decentral_jax.sites._protocol._streaming_member import StreamingMember
 from decentral_jax.sites._protocol._streaming_pacing import News
 
@@ -11,46 +13,40 @@ from decentral_jax.sites._protocol._streaming_pacing import News
 IDLE_SECONDS = 5.0
 # One that has something to hand in does so after this time, even if it is slow.
 URGENT_SECONDS = 1.0
-# A site gives up its share after so many periods in which its batches should have got
-# into the model. Otherwise, one with too slow a link would swallow data, or never let
-# the run end.
-FRUITLESS_PERIODS = 4
 
 
 class Reading:
-    """The part of a `StreamingBackground` that exists once a site reads batches.
-
-    A batch is in the model when a record has listed a later change of its site for
-    each fragment.
-    """
+    """The part of a `StreamingBackground` that exists once a site reads batches."""
 
     def __init__(self, claims: Claims, member: StreamingMember, num_steps: int | None):
         self.claims = claims
         self._member = member
         self._num_steps = num_steps
-        # The site's batches before its last listed change, by fragment, and before each
-        # change that is under way, by round.
-        self._listed = [0] * len(member.model.fragments)
-        self._offered: dict[int, int] = {}
-        self._accounted = 0  # of its batches, that are in the model or given up
-        self._fruitless_rounds = 0
-
-    @property
-    def examples(self) -> int:
-        """Those that the model holds at least."""
-        return self.claims.division.passes.examples_in(self.claims.held)
 
     @property
     def last_step(self) -> int | None:
         """The step at which the data ends; None if it does not."""
-        passes, first_step, *_ = self.claims.division
-        if passes.epochs is None:
+        division = self.claims.division
+        if division.passes.epochs is None:
             return None
-        return self._num_steps or first_step + int(passes.batches)
+        return self._num_steps or division.first_step + division.batches
+
+    @property
+    def hands_in_last_batches(self) -> bool:
+        """Whether no batch is left for the site, and the model lacks some of its."""
+        claims = self.claims
+        is_over = claims.stock.is_used_up and not claims.division.has_free_examples
+        return claims.is_reading and is_over and self._has_unshared
 
     def begin(self, passes: Passes) -> None:
         """Lets the site claim batches, or raises if it has read others before."""
         check_same(self.claims.division.passes, passes)
+        if passes.batch_size != self.claims.stock.batch_size:
+            raise ValueError(
+                f"this site has batches of {self.claims.stock.batch_size}, got "
+                f"batch_size={passes.batch_size}: call site.leave, and create a new "
+                "Site for the new size."
+            )
         self.claims.is_reading = True
 
     def end(self) -> None:
@@ -63,7 +59,7 @@ class Reading:
         """Chooses the batch of the next step, given the age of the open round."""
         if not (self.claims.is_reading and self.claims.has_tried):
             return news
-        batch = self.claims.stock.choose()
+        batch = to_ends(self.claims.stock.choose()) or None
         news = news._replace(batch=batch, awaits_batch=batch is None)
         self._member.is_idle = batch is None and not self._has_unshared
         if self._member.is_idle and age < IDLE_SECONDS:
@@ -80,31 +76,21 @@ class Reading:
             last_step=last_step,
         )
 
-    def note_offer(self, number: int) -> int:
-        """Returns `Change.batches` of the site's change for a round."""
-        trained = self._offered[number] = self.claims.stock.trained
-        listed = self._listed.copy()
-        listed[number % len(listed)] = trained
-        return min(listed)
+    def with_progress(self, number: int, change: Change, batches: int) -> Change:
+        """Completes a change for a round, which has the site's last `batches`."""
+        trained = self.claims.stock.trained
+        offered = range(trained - batches, trained)
+        start, stop = self.claims.ledger.note_offer(number, offered)
+        return change._replace(batches=stop, dropped=start or None)
 
-    def note_round(self, number: int, record: Record) -> None:
-        """Takes a round's record."""
-        site, trained = self._member.site, self._offered.get(number)
-        for ended in [x for x in [*self._offered] if x <= number]:
-            del self._offered[ended]
-        is_listed = any(change.site == site for change in record.changes.values())
-        if trained and is_listed:
-            self._listed[number % len(self._listed)] = trained
-            self._member.batch_counts[site] = min(self._listed)
-        is_late = trained and not is_listed and site not in record.left_out
-        if min(self._listed) > self._accounted:
-            self._accounted, self._fruitless_rounds = min(self._listed), 0
-        elif self._has_unshared and (is_late or self.claims.stock.present is None):
-            self._fruitless_rounds += 1
-        if self._fruitless_rounds > FRUITLESS_PERIODS * len(self._listed):
-            self._accounted, self._fruitless_rounds = self.claims.stock.trained, 0
-            self.claims.give_up()
+    def note_round(self, number: int, record: Record, divergences: int) -> None:
+        """Takes a round's record, and how often in a row the site has now diverged."""
+        is_listed = any(x.site == self._member.site for x in record.changes.values())
+        # An example that causes divergence would do so for ever, at any site. But if
+        # a site diverges with one batch after another, the fault is its own.
+        blames_data = 0 < divergences < LASTING
+        self.claims.ledger.note_round(number, is_listed, blames_data)
 
     @property
     def _has_unshared(self) -> bool:
-        return self.claims.stock.trained > self._accounted
+        return self.claims.stock.trained > self.claims.ledger.accounted

@@ -143,7 +143,7 @@ class Stream(Exchange[StreamingBackground, StreamingPacing, StreamingAction]):
 
     def _send(self, action: Send, leaves: Named) -> None:
         """Hands over the fragment of a round."""
-        number, steps, weight = action
+        number, steps, weight, batches = action
         fragment = number % len(self._layouts)
         if fragment == 0:
             self._give_untrained(leaves)
@@ -156,7 +156,7 @@ class Stream(Exchange[StreamingBackground, StreamingPacing, StreamingAction]):
         if offer:
             counts = self.pacing.step, steps, weight
             change = Change(self._name, "", *counts, 0.0, dict(self._metrics))
-            self._background.offer(number, change, self.pacing.delay)
+            self._background.offer(number, change, self.pacing.delay, batches)
 
     def _receive(self, fragment: int, kept: float, leaves: Named) -> Named:
         """Returns the leaves with a fragment of the common model; see `Receive`."""

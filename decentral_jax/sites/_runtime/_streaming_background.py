@@ -16,7 +16,8 @@ from decentral_jax.sites._arrays._plain_model import nbytes
 from decentral_jax.sites._arrays._streamed_model import StreamedModel
 from decentral_jax.sites._files import Change, Record
 from decentral_jax.sites._protocol._claims import Claims
-from decentral_jax.sites._protocol._division import Division, Passes
+from decentral_jax.sites._protocol._data_position import first_division, seed_of
+from decentral_jax.sites._protocol._division import Passes
 from decentral_jax.sites._protocol._manifest import FORK
 from decentral_jax.sites._protocol._member import Timing
 from decentral_jax.sites._protocol._pace import (
@@ -28,7 +29,7 @@ from decentral_jax.sites._protocol._pace import (
 from decentral_jax.sites._protocol._pace_notices import share_pace
 from decentral_jax.sites._protocol._requests import Compute, Sleep, Steps, Together
 from decentral_jax.sites._protocol._spikes import Spikes
-from decentral_jax.sites._protocol._stock import Stock
+from decentral_jax.sites._protocol._stock import Ledger, Stock
 from decentral_jax.sites._protocol._streaming_member import StreamingMember
 from decentral_jax.sites._protocol._streaming_pacing import News
 from decentral_jax.sites._runtime._background import Background
@@ -48,8 +49,7 @@ class _Result(NamedTuple):
     round: int
     step: int
     is_settled: bool
-    fragments: list[int]  # that have changed
-    kept: float
+    arrivals: list[tuple[int, float, bool]]  # as in `News`
     divergences: int
 
 
@@ -84,7 +84,7 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
         self._uploads: list[concurrent.futures.Future] = []
         self._offers: dict[int, Offer] = {}  # by round
         self._results: collections.deque[_Result] = collections.deque()
-        self._last = _Result(0, 0, True, [], 0.0, 0)  # that the site has heard of
+        self._last = _Result(0, 0, True, [], 0)  # that the site has heard of
         self._agreement = 0.0
         self._report = Report()
         self._sent_steps = 0  # in the site's last change
@@ -97,7 +97,9 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
         """Takes the site's state, and returns what has happened, without waiting."""
         self._raise_errors()
         self.member.step = step
-        self.pace.is_finishing = is_finishing
+        self.pace.is_finishing = is_finishing or bool(
+            self.reading and self.reading.hands_in_last_batches
+        )
         if step_seconds is not None:
             self.pace.step.add(step_seconds)
         self._note_cap()
@@ -111,7 +113,7 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
             wanted = [x for x in wanted if x == number]
         news = News(
             *self._last[:3],
-            arrivals=[(fragment, x.kept) for x in results for fragment in x.fragments],
+            arrivals=[arrival for x in results for arrival in x.arrivals],
             divergences=max((x.divergences for x in results), default=0),
             wanted=wanted,
             longest_delay=self.pace.longest_delay,
@@ -122,10 +124,10 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
         """Starts to claim batches, or goes on; returns the seed of their order."""
         if self.reading is None:
             claims = Claims(
-                self._name,
-                Stock(threading.Lock()),
-                Division(passes, self._last.step, 0, [], {}),
-                self.member.batch_counts,
+                self.member,
+                Stock(passes.batch_size, threading.Lock()),
+                Ledger(len(self.model.fragments), threading.Lock()),
+                first_division(self._manifest, passes, self._last.step),
                 self.pace.step,
                 self._timing.poll,
                 self.troubles,
@@ -133,16 +135,17 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
             self.reading = Reading(claims, self.member, self._num_steps)
             self._claiming = self._driver.start(claims.keep_stocked())
         self.reading.begin(passes)
-        return self.member.manifest_digest
+        return seed_of(self._manifest)
 
-    def offer(self, number: int, change: Change, delay: int) -> None:
+    def offer(self, number: int, change: Change, delay: int, batches: int) -> None:
         """Starts to upload the fragment of a round, which `own` has."""
         offer = self.own.offers[number % len(self.model.fragments)]
         self.pace.run_steps = self._run_steps
         self._report = self.pace.report(delay, self._agreement, time.time())
         self._sent_steps = change.steps
-        batches = self.reading.note_offer(number) if self.reading else None
-        change = change._replace(pace=self._report._asdict(), batches=batches)
+        change = change._replace(pace=self._report._asdict())
+        if self.reading:
+            change = self.reading.with_progress(number, change, batches)
         self._uploads.append(self._driver.start(self._upload(number, change, offer)))
 
     def status(self) -> dict[str, float]:
@@ -152,9 +155,11 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
             "agreement": self._agreement,
             "round_seconds": self.pace.round.value,
             "link_busy": self._report.busy,
+            "stall_seconds": self.pace.stall * len(self.model.fragments),
         }
         if self.reading:
-            numbers["examples"] = self.reading.examples
+            division = self.reading.claims.settled
+            numbers |= {"examples": division.held, "skipped": division.skipped}
         if spike := self._spikes.present:
             numbers["round_before_spike"] = spike.round
         if record := self._record:
@@ -196,6 +201,7 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
         self._uploads = [x for x in self._uploads if not x.done() or x.exception()]
 
     def _new_member(self, manifest: bytes, settings: dict[str, Any]) -> StreamingMember:
+        self._manifest = manifest
         fragments = self.model.fragments
         # A change up, its share of merging down, and the mean down.
         change = sum(sum(x.part_bytes) for x in fragments)
@@ -215,7 +221,7 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
     def _resume(self) -> Steps[None]:
         self.member.should_stop = False
         self.member.opened = yield Sleep(0.0)
-        self._note([], 0.0, divergences=0)
+        self._note([], divergences=0)
         self._following = self._driver.start(self.member.follow(self._after_round))
 
     def _finish(self) -> Steps[None]:
@@ -248,16 +254,20 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
         offer = self._offers.get(number)
         self._offers = {k: x for k, x in self._offers.items() if k >= next_number}
         self._note_spike(number, record)
-        if self.reading:
-            self.reading.note_round(number, record)
         divergences = 0
         if offer:
             verdict = yield from self._review(number, record, offer.is_finite)
             divergences = self.reviewer.divergences * verdict.has_diverged
             self._note_lateness(record)
-        # A snapshot may have skipped rounds.
-        changed = [k % count for k in range(number, min(next_number, number + count))]
-        self._note(changed, kept_share(max(len(record.changes), 1)), divergences)
+        if self.reading:
+            self.reading.note_round(number, record, divergences)
+        # A snapshot may have skipped rounds, or have replaced a damaged one.
+        rounds = range(number, min(next_number, number + count))
+        weights = {change.weight for change in record.changes.values()}
+        is_empty = weights <= {0} and bool(weights or record.left_out)
+        has_changed = next_number > number + 1 or not is_empty
+        kept = kept_share(max(len(record.changes), 1))
+        self._note([(k % count, kept, has_changed) for k in rounds], divergences)
         self._agreement = self.model.fragments[number % count].agreement
         if offer and verdict.is_accepted:
             yield Compute(offer.accept)
@@ -268,10 +278,10 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
             self.member.writes_snapshot, self.member.snapshot_interval
         )
 
-    def _note(self, fragments: list[int], kept: float, divergences: int) -> None:
+    def _note(self, arrivals: list[tuple[int, float, bool]], divergences: int) -> None:
         number, step, *_ = self.member.position
         position = number, step, self.member.is_settled
-        self._results.append(_Result(*position, fragments, kept, divergences))
+        self._results.append(_Result(*position, arrivals, divergences))
 
     def _note_spike(self, number: int, record: Record) -> None:
         self._spikes.note(number, record)
@@ -284,7 +294,7 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
             "%s. If it does not recover, go back with %s --at %d, before the run "
             "deletes that round, or to a model that it has kept",
             spike,
-            FORK,
+            f"{FORK} --continue-data" if self.reading else FORK,
             spike.round,
         )
 

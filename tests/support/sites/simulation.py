@@ -138,6 +138,7 @@ class Job:
         self.troubles = Troubles()
         self.behavior = behavior
         self.seconds_per_byte = 0.0  # of its link, for parts of changes and means
+        self.round_trip = 0.0  # seconds that each request to the store takes longer
         self.waiting = None  # the program that waits for any other one to end
 
     def start(self, steps, patience=None, at=None):
@@ -274,6 +275,7 @@ class World:
         self.parts = parts
         self.overlap = overlap  # of sites that do not say otherwise
         self.now = 0.0
+        self.deadline = math.inf  # for the first site to finish
         self.files, self._listed_from = {}, {}
         self.ever_created = {}  # key -> all contents that it has had
         self.beliefs = {}  # round -> all (digest, model) that any site has had
@@ -362,11 +364,15 @@ class World:
         leaves_at=None,
         dies_at=None,
         seconds_per_byte=0.0,
+        round_trip=0.0,
+        pauses=(),
         **options,
     ):
-        """A user's training loop."""
+        """A user's training loop. `pauses` lengthen its first steps; inf hangs it."""
         overlap = self.overlap if overlap is None else overlap
         job.seconds_per_byte = seconds_per_byte
+        job.round_trip = round_trip
+        pauses = iter(pauses)
         site = self.kind_of_site(self, job, name, overlap, **options)
         yield from site.join()
         while not site.pacing.is_at_end:
@@ -374,7 +380,12 @@ class World:
                 yield from site.background.member.leave()
             if site.pacing.round in (leaves_at, dies_at):
                 break
-            yield Sleep(step_seconds)
+            if (pause := next(pauses, 0.0)) == math.inf:
+                # Its background goes on, until somebody ends it after the run.
+                while not self.finals:
+                    yield Sleep(POLL)
+                break
+            yield Sleep(step_seconds + pause)
             yield from site.step()
         else:
             yield from site.finish()
@@ -405,6 +416,7 @@ class World:
             if program.job not in self._jobs or program.future.cancelled():
                 continue
             self.now = at
+            assert self.finals or at < self.deadline, "the run has not ended in time"
             if program.job.behavior is None:
                 self._advance(program, request)
             elif self.happens(self.faults.crash_of_all):
@@ -437,6 +449,7 @@ class World:
             return
         wait = self.random.uniform(0, 0.02) * (request != Sleep(0.0))
         wait += request.seconds if isinstance(request, Sleep) else 0
+        wait += 0 if isinstance(request, Sleep | Compute) else job.round_trip
         if job.seconds_per_byte:
             wait += job.seconds_per_byte * self._bytes_of_arrays(request)
         if self.happens(self.faults.stall):
