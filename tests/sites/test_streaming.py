@@ -114,9 +114,9 @@ def test_a_site_with_fewer_steps_does_not_shorten_the_progress(tmp_path, small_f
     """The other two report a third of the steps, and have moved a third as far."""
     offer = _streaming_background.StreamingBackground.offer
 
-    def with_steps(background, number, change, delay):
+    def with_steps(background, number, change, *rest):
         steps = change.steps * (24 if background._name.startswith("fast") else 8)
-        offer(background, number, change._replace(steps=steps, weight=steps), delay)
+        offer(background, number, change._replace(steps=steps, weight=steps), *rest)
 
     def train(i):
         name, move = ("slow", 8.0) if i else ("fast", 24.0)
