@@ -41,6 +41,8 @@ def check_schedule(seed):
     # which has more or fewer batches than steps.
     kind = rng.choice(KINDS) if seed % 5 == 1 and num_sites > 1 else None
     passes = Passes(1 + seed % 17, 2, rng.randint(1, 3)) if seed % 15 < 2 else None
+    if kind == "hung":  # which a crash or a stall would cure
+        faults = faults._replace(crash=0, crash_of_all=0, stall=0)
     quorum = rng.randint(1, min(2, num_sites - bool(kind)))
     world = SteeredStreamingWorld(
         seed, STEPS, quorum, faults, parts=1, fragments=fragments, passes=passes

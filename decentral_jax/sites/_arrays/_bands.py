@@ -47,8 +47,9 @@ class Band(NamedTuple):
     @property
     def tile(self) -> tuple[int, int]:
         """The shape of a tile, as the rule gets it."""
-        shape = self.height, self.width
-        return shape[::-1] if self.is_transposed else shape
+        if self.is_transposed:
+            return self.width, self.height
+        return self.height, self.width
 
 
 class BandSlab(NamedTuple):
@@ -157,14 +158,15 @@ def _slabs(
         if not math.prod(shape):
             continue
         whole, band = _cut(shape, width)
-        is_vector = len(shape) <= 1 or whole.matrices * whole.rows < shape[0]
+        length = shape[0] if shape else 1
+        is_vector = len(shape) <= 1 or whole.matrices * whole.rows < length
         # A leaf can be cut where an index of its first axis begins a band.
         if is_vector:
             unit = band.width
         elif whole.matrices > 1:
             unit = 1
         else:
-            rows_per_index = whole.rows // shape[0]
+            rows_per_index = whole.rows // length
             unit = math.lcm(band.height, rows_per_index) // rows_per_index
         for number, start, stop in cuts_of_leaf(shape, unit, done, total, sizes):
             own_shape = (stop - start, *shape[1:]) if shape else ()
