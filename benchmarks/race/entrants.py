@@ -2,11 +2,8 @@
 
 from typing import Any, NamedTuple
 
-from benchmarks.race.task import MACHINES, WEIGHT_DECAY
-
 # The rivals, with the modules that they import.
 RIVALS = {"DDP": "torch", "torchft": "torchft", "GradientMail": "gradientmail"}
-IN_LOCK_STEP = "DDP", "send_less"  # no machine computes while it communicates
 WITH_BUCKET = "GradientMail", "sites"
 
 
@@ -29,66 +26,84 @@ CONDITIONS = {
     "fast": Condition(1000, 1, 20),
     "disturbed": Condition(50, 60, 150, is_disturbed=True),
 }
-SLOW_LINKS = "distant", "narrow"
+SLOW_LINKS = "narrow", "distant"
+DEFAULTS = {"decay": 0.03, "muon": False}
 
 
 class Entrant(NamedTuple):
     """A program with its settings. "steps" counts the batches of one machine."""
 
     program: str
-    distant: dict[str, Any]
+    distant: dict[str, Any] | None
     # What differs under the other conditions; None if it does not take part.
     narrow: dict[str, Any] | None = None
     fast: dict[str, Any] | None = None
     disturbed: dict[str, Any] | None = None
 
     def settings_for(self, condition: str) -> dict[str, Any]:
-        """Returns the settings under one of `CONDITIONS`."""
-        return {"decay": WEIGHT_DECAY} | self.distant | (getattr(self, condition) or {})
+        """Returns the settings under one of `CONDITIONS`, before tuning."""
+        return DEFAULTS | (self.distant or {}) | (getattr(self, condition) or {})
 
 
 ALONE = "one machine"
-# The optimizer of one machine, with less decay, and twice the rate for fewer steps.
-FLAT = {"outer": "flat", "rate": 0.006, "decay": WEIGHT_DECAY / MACHINES}
+PERFECT = "perfect network"
+SIMULATED = ALONE, PERFECT, "SparseLoCo"  # programs that have no clock
+MUON = {"muon": True}
+DDP = {"rate": 0.016, "decay": 0.1, "accumulate": 4, "rank": 0, "half": True}
+DDP_NARROW = {"accumulate": 6, "rank": 16}
+TORCHFT = {
+    "period": 30,
+    "fragments": 1,
+    "delay": 9,
+    "blend": 0.0,
+    "outer_rate": 1.0,
+    "momentum": 0.7,
+    "bits": 32,
+}
+TORCHFT_NARROW = {"period": 24, "fragments": 6, "delay": 3, "bits": 8}
+# SparseLoCo keeps so many of each 4,096 entries.
+SPARSE = {"period": 15, "kept": 128, "feedback": 0.95, "outer_rate": 1.0}
+JOB = {"outer": "flat", "streaming": True, "ratio": 50}
+JOB_NARROW = {"ratio": 90}
 
+# Their rates, decays, and steps are where `benchmarks.race.tuning` begins.
 ENTRANTS = {
-    ALONE: Entrant(ALONE, {"steps": 5400, "rate": 0.003}),
-    "one machine, Muon": Entrant(ALONE, {"steps": 3400, "rate": 0.004, "muon": True}),
-    "DDP": Entrant(
+    ALONE: Entrant(ALONE, {"steps": 4900, "rate": 0.003}),
+    f"{ALONE}, Muon": Entrant(ALONE, MUON | {"steps": 3100, "rate": 0.004}),
+    PERFECT: Entrant(PERFECT, {"steps": 800, "rate": 0.012, "decay": 0.1}),
+    f"{PERFECT}, Muon": Entrant(
+        PERFECT, MUON | {"steps": 430, "rate": 0.016, "decay": 0.1}
+    ),
+    "DDP": Entrant("DDP", DDP | {"steps": 1360}, narrow=DDP_NARROW | {"steps": 1860}),
+    "DDP, Muon": Entrant(
         "DDP",
-        {"steps": 1372, "rate": 0.016, "accumulate": 4, "rank": 0, "half": True},
-        narrow={"steps": 1980, "accumulate": 6, "rank": 16},
-        fast={"steps": 780, "rate": 0.012, "accumulate": 1, "half": False},
+        DDP | MUON | {"steps": 640, "rate": 0.03},
+        narrow=DDP_NARROW | {"steps": 1080},
+        fast={"steps": 430, "rate": 0.016, "accumulate": 1, "half": False},
     ),
     "torchft": Entrant(
         "torchft",
-        {
-            "steps": 1980,
-            "rate": 0.006,
-            "period": 30,
-            "fragments": 1,
-            "delay": 9,
-            "blend": 0.0,
-            "outer_rate": 1.0,
-            "momentum": 0.8,
-            "bits": 32,
-        },
-        narrow={
-            "steps": 1536,
-            "period": 24,
-            "fragments": 6,
-            "delay": 3,
-            "momentum": 0.7,
-            "decay": 0.03,
-            "bits": 8,
-        },
-        fast={"steps": 1180, "rate": 0.008, "period": 4, "delay": 0, "momentum": 0.4},
-        disturbed={"steps": 2040, "delay": 10},
+        TORCHFT | {"steps": 1890, "rate": 0.006, "momentum": 0.8},
+        narrow=TORCHFT_NARROW | {"steps": 1536, "momentum": 0.7},
+    ),
+    "torchft, Muon": Entrant(
+        "torchft",
+        TORCHFT | MUON | {"steps": 990, "rate": 0.012},
+        narrow=TORCHFT_NARROW | {"steps": 864},
+        fast={"steps": 660, "period": 4, "delay": 0, "momentum": 0.4},
+        disturbed={"delay": 10},
+    ),
+    "SparseLoCo": Entrant(
+        "SparseLoCo", None, narrow=SPARSE | {"steps": 1950, "rate": 0.012}
+    ),
+    "SparseLoCo, Muon": Entrant(
+        "SparseLoCo", None, narrow=SPARSE | MUON | {"steps": 1200, "rate": 0.02}
     ),
     "GradientMail": Entrant(
         "GradientMail",
         {
             "steps": 2430,
+            "decay": 0.1,
             "rate": 0.006,
             "period": 90,
             "fragments": 1,
@@ -102,30 +117,29 @@ ENTRANTS = {
             "poll": 0.5,
             "syncer": True,
         },
-        narrow={},
-        disturbed={"steps": 2700, "quorum": 6},
     ),
     "send_less": Entrant(
         "send_less",
-        FLAT | {"steps": 1050, "ratio": 200, "streaming": False, "muon": False},
-        narrow={},
-        fast={"steps": 800, "ratio": 30},
+        JOB | {"steps": 800, "rate": 0.012},
+        narrow=JOB_NARROW | {"steps": 880},
+    ),
+    "send_less, Muon": Entrant(
+        "send_less",
+        JOB | MUON | {"steps": 560, "rate": 0.02},
+        narrow=JOB_NARROW | {"steps": 620},
+        fast={},
     ),
     "sites": Entrant(
+        "sites", {"outer": "flat", "steps": 1000, "rate": 0.008}, narrow={}
+    ),
+    "sites, Muon": Entrant(
         "sites",
-        FLAT | {"steps": 1100},
-        narrow={"steps": 1440},
-        fast={"steps": 1000},
+        MUON | {"outer": "flat", "steps": 700, "rate": 0.014},
+        narrow={},
+        fast={},
         disturbed={},
     ),
 }
 
-# All-reduces on a perfect network, by their machines: the scale of worth.
-PERFECT = {
-    2: {"steps": 2650, "rate": 0.006},
-    4: {"steps": 1450, "rate": 0.008},
-    8: {"steps": 780, "rate": 0.012},
-}
-
-# Who also runs on the task that no setting was chosen on: ours, and the best rival.
-ON_HELD_OUT = ALONE, "torchft", "send_less", "sites"
+# Ours and the best rival have several seeds, and also run on the second task.
+FINALISTS = "send_less", "torchft"

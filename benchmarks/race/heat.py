@@ -1,7 +1,7 @@
 """One heat of the race: one program trains once, on a network of its own.
 
 `python -m benchmarks.race.heat torchft --set period=20 delay=8` tries other settings
-than those of `benchmarks.race.entrants`, with a seed that the race does not use.
+than the tuned ones, with a seed that the race does not use.
 `--simulate` gives only the loss, but needs no network, and pads no step.
 
 Needs what `benchmarks.race` needs; with --simulate, only dict-gcide.
@@ -27,12 +27,19 @@ from flax.traverse_util import flatten_dict
 from benchmarks.network import internet
 from benchmarks.network.hosts import wait_until
 from benchmarks.network.namespaces import Hosts, isolate
-from benchmarks.race import entrants
-from benchmarks.race.entrants import ALONE, CONDITIONS, ENTRANTS, Condition
+from benchmarks.race import entrants, trials
+from benchmarks.race.entrants import CONDITIONS, ENTRANTS, Condition
 from benchmarks.race.jax_model import loss_fn, model_of
 from benchmarks.race.machine import LONGEST_START
-from benchmarks.race.simulation import simulate, texts
-from benchmarks.race.task import MACHINES, MAIN, MOST_STEPS, STEP_SECONDS, TASKS
+from benchmarks.race.simulation import simulate, sparse_megabytes, texts
+from benchmarks.race.task import (
+    MACHINES,
+    MAIN,
+    MOST_STEPS,
+    STEP_SECONDS,
+    TASKS,
+    TUNING_SEED,
+)
 from benchmarks.sites.bucket import Bucket
 from benchmarks.support.group import ENVIRONMENT, ROOT
 from benchmarks.support.interpreters import require
@@ -41,8 +48,8 @@ from experiments.errors import UsageError
 from experiments.quality.data import Examples
 from experiments.support import command
 
-TUNING_SEED = 100
 LONGEST_HEAT = 3600.0  # seconds
+LONGEST_END = 120.0  # after the clock has stopped, to complete the first machine's log
 # In a disturbed heat: the share of the steps after which machines are killed, by their
 # numbers, and the machine whose steps take twice as long.
 KILLS = {1: 1 / 3, 2: 2 / 3}
@@ -62,10 +69,9 @@ class Outcome(NamedTuple):
     """What a heat has measured."""
 
     steps: int  # of the schedule
-    loss: float  # of the first machine's final model, on the test text
-    seconds: float  # until the first machine has that model; see `summarize`
+    loss: float  # of the first machine's own last model, on the test text
+    seconds: float  # until the first machine has that model
     megabytes: float  # that a machine sends and receives, with the headers of packets
-    clock: float  # the same seconds, with all that the shared cores have added
     late: float  # share of the steps whose computation took longer than its fixed time
     slow_motion: float = 1.0  # real seconds for each of the above
 
@@ -145,7 +151,10 @@ def _supervise(
         return exist("0.seconds")
 
     wait_until("the first machine has ended", is_over, LONGEST_HEAT)
-    return float((hosts.traffic() - before)[:-1].mean() / 1e6)
+    megabytes = float((hosts.traffic() - before)[:-1].mean() / 1e6)
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        processes[0].wait(LONGEST_END)
+    return megabytes
 
 
 def run(
@@ -182,7 +191,8 @@ def run(
         )
         hosts, variables = stack.enter_context(network)
         if program == "send_less":  # whose machines cannot share what they compile
-            variables = {"XLA_FLAGS": FAST_COMPILING}
+            # The padding sleeps in a thread of XLA, which must not be the only one.
+            variables = {"XLA_FLAGS": FAST_COMPILING, "PJRT_NPROC": "4"}
         order = {
             "task": options.task,
             "program": program,
@@ -211,30 +221,14 @@ def run(
         with np.load(folder / "0.npz") as model:
             tested = task, dict(model), _rows(text.test).astype(int)
             loss = float(jax.jit(loss_fn, static_argnums=0)(*tested))
-        clock = float((folder / "0.seconds").read_text())
+        seconds = float((folder / "0.seconds").read_text())
         logs = [np.loadtxt(folder / f"{i}.steps") for i in range(MACHINES)]
         if options.logs:
             shutil.copytree(folder, options.logs, dirs_exist_ok=True)
-    seconds, late = summarize(logs, clock, program in entrants.IN_LOCK_STEP)
-    measured = loss, seconds, megabytes, clock, late
-    return Outcome(settings["steps"], *measured, options.slow_motion)
-
-
-def summarize(
-    logs: list[np.ndarray], clock: float, is_in_lock_step: bool
-) -> tuple[float, float]:
-    """Returns the fields `seconds` and `late`, from the machines' logs.
-
-    In lock-step, one machine that the cores have delayed holds up all others. So a step
-    counts as its fixed time, plus the communication of the machine that came last.
-    """
-    _, waits, is_late = np.concatenate(logs).T
-    seconds = clock
-    if is_in_lock_step:
-        steps = STEP_SECONDS + waits.reshape(len(logs), -1).min(0)
-        after_last_step = clock - logs[0][-1, 0]
-        seconds = float(steps.sum() + after_last_step)
-    return seconds, float(is_late.mean())
+    late = float(np.concatenate(logs)[:, -1].mean())
+    return Outcome(
+        settings["steps"], loss, seconds, megabytes, late, options.slow_motion
+    )
 
 
 def _changed(settings: dict[str, Any], assignments: list[str]) -> dict[str, Any]:
@@ -282,8 +276,9 @@ def main() -> None:
     add_options(parser)
     options = parser.parse_args()
     entrant = ENTRANTS[options.entrant]
-    settings = _changed(entrant.settings_for(options.condition), options.set)
-    if options.simulate or entrant.program == ALONE:
+    settings = _changed(trials.tuned(options.entrant, options.condition), options.set)
+    condition = CONDITIONS[options.condition]
+    if options.simulate or entrant.program in entrants.SIMULATED:
         if entrant.program in entrants.WITH_BUCKET:
             raise UsageError(
                 f"the loss of {options.entrant} depends on the network: leave out "
@@ -293,11 +288,11 @@ def main() -> None:
         loss = simulate(
             task, entrant.program, settings, options.seed, options.dictionary_dir
         )
-        seconds = steps * STEP_SECONDS
-        print(json.dumps(Outcome(steps, loss, seconds, 0, seconds, 0)._asdict()))
+        sent = sparse_megabytes(task, settings) if "kept" in settings else 0.0
+        seconds = steps * STEP_SECONDS + 8 * sent / condition.mbit
+        print(json.dumps(Outcome(steps, loss, seconds, 2 * sent, 0)._asdict()))
         return
     isolate()
-    condition = CONDITIONS[options.condition]
     outcome = run(entrant.program, settings, condition, options.seed, options)
     print(json.dumps(outcome._asdict()))
 

@@ -1,8 +1,10 @@
 """The model and the optimizer of the race, in JAX."""
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
+import numpy as np
 import optax
 from flax.traverse_util import unflatten_dict
 
@@ -32,9 +34,7 @@ def adamw(rate: optax.ScalarOrSchedule, decay: float) -> optax.GradientTransform
     return optax.adamw(rate, b2=B2, weight_decay=decay)
 
 
-def optimizer_of(
-    rate: optax.Schedule, settings: dict[str, Any]
-) -> optax.GradientTransformation:
+def optimizer_of(rate: Any, settings: dict[str, Any]) -> optax.GradientTransformation:
     """Constructs AdamW or Muon."""
     return (muon if settings.get("muon") else adamw)(rate, settings["decay"])
 
@@ -51,3 +51,14 @@ def send_less(
         streaming=settings["streaming"],
     )
     return optax.chain(CLIP, algorithm)
+
+
+def padded(grads: optax.Updates, wait: Callable[[], None]) -> optax.Updates:
+    """Returns a gradient only after `wait`, as if it took so long to compute."""
+
+    def one(_: jax.Array) -> np.float32:
+        wait()
+        return np.float32(1)
+
+    like = jax.ShapeDtypeStruct((), "float32")
+    return optax.tree.scale(jax.pure_callback(one, like, optax.tree.norm(grads)), grads)

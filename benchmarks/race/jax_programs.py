@@ -1,14 +1,19 @@
 """The programs of the race that use this library: one process per machine."""
 
 import functools
-import itertools
 import tempfile
 
 import jax
 import optax
 
 import decentral_jax as dj
-from benchmarks.race.jax_model import CLIP, adamw, loss_fn, optimizer_of, send_less
+from benchmarks.race.jax_model import (
+    CLIP,
+    loss_fn,
+    optimizer_of,
+    padded,
+    send_less,
+)
 from benchmarks.race.machine import LONGEST_START, Machine
 from experiments.quality.training import schedule
 
@@ -18,7 +23,7 @@ COORDINATOR_PORT = 29_781
 def site(machine: Machine) -> None:
     """Trains as a site, which sets its own pace."""
     settings = machine.settings
-    optimizer = optax.chain(CLIP, adamw(1.0, settings["decay"]))
+    optimizer = optax.chain(CLIP, optimizer_of(1.0, settings))
 
     # The rate is an argument, so that all runs find this step in the compilation cache.
     @jax.jit
@@ -30,13 +35,12 @@ def site(machine: Machine) -> None:
     state = jax.jit(optimizer.init)(machine.first)
     options = {"num_steps": settings["steps"], "outer": settings["outer"]}
     options["poll"] = machine.slow_motion  # the default of one second
-    # The exchange compiles in a run of its own, before the clock starts.
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        dj.sites.Site(machine.first, folder, **options) as site,
-    ):
-        site.finish(site.sync(train_step(site.params, state, machine.batch(), 0.1)[0]))
     with dj.sites.Site(machine.first, "s3://runs/race", **options) as site:
+        # The exchange compiles in a run with the same sizes, before the clock starts.
+        with tempfile.TemporaryDirectory() as folder:
+            dj.sites.fork("s3://runs/race", folder, at=0)
+            with dj.sites.Site(machine.first, folder, **options) as other:
+                other.finish(other.sync(optax.tree.scale(1.1, other.params)))
         params = site.params
         # The step is compiled anew for arrays that it has returned itself.
         stepped = train_step(params, state, machine.batch(), 0.0)
@@ -51,11 +55,13 @@ def site(machine: Machine) -> None:
             params = site.sync(params)
             machine.resume()
         print(site.status, flush=True)
-        machine.end(jax.device_get(site.finish(params)))
+        machine.end(jax.device_get(params))
+        site.finish(params)
+        print(f"site.finish has returned after {machine.seconds():.1f} s", flush=True)
 
 
 def one_job(machine: Machine) -> None:
-    """Trains with `dj.send_less`. Its messages do not overlap with the padded time."""
+    """Trains with `dj.send_less`. Only its gradient is within the padded time."""
     count = len(machine.addresses)
     dj.initialize(
         LONGEST_START,
@@ -67,38 +73,32 @@ def one_job(machine: Machine) -> None:
     settings = machine.settings
     steps = settings["steps"]
     tx = send_less(optimizer_of(schedule(settings["rate"], steps), settings), settings)
-    costs = dj.communication_costs(tx, machine.first, axis_sizes={"workers": count})
-    gradient = workers.spmd(jax.grad(functools.partial(loss_fn, machine.task)))
+    has_started = False
+
+    def pace() -> None:
+        if has_started:
+            machine.pace()
 
     @workers.spmd
-    def update(params, state, grads):
-        updates, state = tx.update(grads, state, params)
+    def train_step(params, state, rows):
+        grads = jax.grad(functools.partial(loss_fn, machine.task))(params, rows)
+        updates, state = tx.update(padded(grads, pace), state, params)
         return optax.apply_updates(params, updates), state
 
     def own_batch() -> jax.Array:
         return workers.shard(machine.batch()[None].repeat(count, 0))
 
+    params, state = workers.replicate((machine.first, jax.jit(tx.init)(machine.first)))
     # Compile, and open the connections.
-    first = workers.replicate(machine.first)
-    first_state = workers.spmd(tx.init)(first)
-    params, state = first, first_state
-    for _ in costs:
-        params, state = update(params, state, gradient(params, own_batch()))
-    common_model = workers.spmd(dj.eval_params)
-    jax.block_until_ready(common_model(state, params))
-
-    params, state = first, first_state
+    jax.block_until_ready(
+        train_step(*train_step(params, state, own_batch()), own_batch())
+    )
     machine.wait_for_start()
-    for cost in itertools.islice(itertools.cycle(costs), steps):
-        grads = jax.block_until_ready(gradient(params, own_batch()))
-        if cost.count:
-            machine.pace()
-            params, state = jax.block_until_ready(update(params, state, grads))
-        else:
-            params, state = jax.block_until_ready(update(params, state, grads))
-            machine.pace()
+    has_started = True
+    for _ in range(steps):
+        params, state = jax.block_until_ready(train_step(params, state, own_batch()))
         machine.resume()
-    machine.end(jax.tree.map(_own, common_model(state, params)))
+    machine.end(jax.tree.map(_own, params))
     jax.distributed.shutdown()
 
 

@@ -11,7 +11,7 @@ import numpy as np
 import optax
 
 import decentral_jax as dj
-from benchmarks.race.jax_model import CLIP, adamw, model_of
+from benchmarks.race.jax_model import CLIP, adamw, model_of, padded
 from benchmarks.race.task import BATCH, CONTEXT, MAIN, TASKS
 from experiments.quality.data import VOCABULARY
 from experiments.quality.training import loss_of
@@ -61,15 +61,12 @@ class Trainer:
         def loss(params):
             return loss_of(self._model.apply(params, rows[:, :-1]), rows[:, 1:])
 
-        grads = jax.grad(loss)(params)
-        norm = optax.tree.norm(grads)
-        one = jax.pure_callback(self._wait, jax.ShapeDtypeStruct((), "float32"), norm)
-        updates, state = tx.update(optax.tree.scale(one, grads), state, params)
+        grads = padded(jax.grad(loss)(params), self._wait)
+        updates, state = tx.update(grads, state, params)
         return optax.apply_updates(params, updates), state
 
-    def _wait(self, _: jax.Array) -> np.float32:
+    def _wait(self) -> None:
         time.sleep(max(self._due - time.monotonic(), 0))
-        return np.float32(1)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,7 @@
-"""What `dj.planning.plan` predicts for the race, from a measurement of its network."""
+"""What `dj.planning.plan` predicts for our job in the race, beside its stored heats.
+
+Needs root, to measure the distant link.
+"""
 
 import sys
 from pathlib import Path
@@ -10,10 +13,12 @@ import numpy as np
 import decentral_jax as dj
 from benchmarks.network import internet
 from benchmarks.network.hosts import started
-from benchmarks.network.namespaces import Hosts
-from benchmarks.race.entrants import Condition
+from benchmarks.network.namespaces import Hosts, isolate
+from benchmarks.race import results, trials
+from benchmarks.race.entrants import CONDITIONS, PERFECT, SLOW_LINKS, Condition
 from benchmarks.race.jax_model import model_of
 from benchmarks.race.task import BATCH, CONTEXT, MACHINES, MAIN, STEP_SECONDS, TASKS
+from experiments.support import command
 
 HOST = str(Path(__file__).with_name("measuring_host.py"))
 # On a slower link, `dj.planning.measure` needs many minutes.
@@ -41,13 +46,25 @@ def measure(condition: Condition) -> dict[str, Any]:
         return group.ask("measure")[0]
 
 
-def predict(network: dj.planning.Network, steps: int) -> dict[str, float]:
-    """Returns the seconds to the target by row, given the steps of an all-reduce.
-
-    They are those of the flat rule, where the plan advises it.
-    """
+def main() -> None:
+    """Prints the advised call, its predicted seconds, and the measured ones."""
+    command.parser(__doc__).parse_args()
+    isolate()
     tokens = np.zeros((BATCH, CONTEXT), np.int32)
     model = model_of(TASKS[MAIN])
     params = jax.eval_shape(model.init, jax.random.key(0), tokens)["params"]
-    plan = dj.planning.plan(params, network, compute=STEP_SECONDS, num_steps=steps)
-    return {row.name: row.seconds for row in (*plan.to_loss, *plan.flat_to_loss)}
+    for link in SLOW_LINKS:
+        network = dj.planning.Network(**measure(CONDITIONS[link]))
+        for optimizer in "", ", Muon":
+            steps = trials.tuned(PERFECT + optimizer, link)["steps"]
+            plan = dj.planning.plan(
+                params, network, compute=STEP_SECONDS, num_steps=steps
+            )
+            case = results.Case(MAIN, link, "send_less" + optimizer)
+            measured = results.at_target(results.near_target(), case).round()
+            print(f"{link}{optimizer}: {plan.streaming_call or plan.call}")
+            print(f"  predicted {plan.streaming_to_loss}, measured {measured}")
+
+
+if __name__ == "__main__":
+    command.run(main)

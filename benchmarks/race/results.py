@@ -1,6 +1,9 @@
-"""The tables and the picture of the race."""
+"""The stored heats of the race, and its tables and picture."""
 
+import collections
+import csv
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import matplotlib.pyplot as plt
@@ -10,14 +13,21 @@ from benchmarks.race.entrants import (
     ALONE,
     CONDITIONS,
     ENTRANTS,
-    IN_LOCK_STEP,
-    RIVALS,
+    PERFECT,
+    SIMULATED,
     SLOW_LINKS,
 )
 from benchmarks.race.heat import Outcome
-from benchmarks.race.task import HELD_OUT, MAIN, TASKS
+from benchmarks.race.task import MAIN, TASKS
 from experiments import report, styles
 from experiments.text_table import Table
+
+FILE = Path(__file__).with_name("heats.csv")
+OURS = "send_less", "sites"
+LINK_TITLES = {
+    "narrow": "Narrow link: bytes count",
+    "distant": "Distant link: round trips count",
+}
 
 
 class Case(NamedTuple):
@@ -31,171 +41,104 @@ class Case(NamedTuple):
 # One outcome per seed.
 Outcomes = Mapping[Case, list[Outcome]]
 
-# The rows of the plan that predict entrants. It knows no accumulation of gradients.
-PLANNED = {
-    ("distant", ALONE): ALONE,
-    ("fast", "DDP"): "all-reduce",
-    ("fast", "send_less"): "send_less, ratio 30",
-    **{(x, "send_less"): "send_less, ratio 200" for x in SLOW_LINKS},
-    **{(x, "sites"): "sites" for x in (*SLOW_LINKS, "fast")},
-}
-LINK_TITLES = {
-    "distant": "Distant link: round trips count",
-    "narrow": "Narrow link: bytes count",
-}
+
+def store(path: Path, case: Case, seed: int, outcome: Outcome) -> None:
+    """Appends a heat to a CSV file."""
+    with path.open("a", newline="") as file:
+        writer = csv.writer(file, lineterminator="\n")
+        if not file.tell():
+            writer.writerow([*Case._fields, "seed", *Outcome._fields])
+        writer.writerow([*case, seed, *(f"{x:.5g}" for x in outcome)])
 
 
-def _found(outcomes: Outcomes, case: Case) -> list[Outcome]:
-    """One machine has no link, so its runs stand for all undisturbed conditions."""
-    is_alone = ENTRANTS[case.name].program == ALONE
-    if is_alone and not CONDITIONS[case.condition].is_disturbed:
+def stored(path: Path) -> dict[tuple[Case, int], list[Outcome]]:
+    """Returns all heats in such a file, by their case and seed."""
+    heats = collections.defaultdict(list)
+    if path.exists():
+        with path.open(newline="") as file:
+            for task, link, name, seed, steps, *rest in [*csv.reader(file)][1:]:
+                outcome = Outcome(int(steps), *map(float, rest))
+                heats[Case(task, link, name), int(seed)].append(outcome)
+    return heats
+
+
+def near_target(path: Path = FILE) -> Outcomes:
+    """Returns the stored heats that count."""
+    outcomes = collections.defaultdict(list)
+    for (case, _), heats in stored(path).items():
+        outcomes[case] += [x for x in heats if TASKS[case.task].is_near(x.loss)]
+    return outcomes
+
+
+def at_target(outcomes: Outcomes, case: Case, field: str = "seconds") -> np.ndarray:
+    """Corrects each seed's figure for the little by which it has missed the target."""
+    has_link = ENTRANTS[case.name].program not in (ALONE, PERFECT)
+    if not has_link and case.condition in SLOW_LINKS:
         case = case._replace(condition="distant")
-    return outcomes.get(case, [])
-
-
-def seconds(outcomes: Outcomes, case: Case) -> np.ndarray:
-    """Corrects each seed's seconds for the little by which it has missed the target."""
     factor = TASKS[case.task].length_factor
-    return np.array([x.seconds * factor(x.loss) for x in _found(outcomes, case)])
-
-
-def worth(needed: float, scale: Mapping[int, float]) -> str:
-    """Returns how many machines with a perfect network need so many seconds.
-
-    Args:
-      needed: Seconds to the target.
-      scale: The same, by the number of such machines, from 1 on.
-    """
-    machines, times = np.log([*scale.items()]).T
-    if needed > scale[1]:
-        return "below 1"
-    if needed < scale[max(scale)]:
-        return f"above {max(scale)}"
-    return f"{np.exp(np.interp(-np.log(needed), -times, machines)):.1f}"
-
-
-def _names(outcomes: Outcomes, task: str) -> list[str]:
-    return list(dict.fromkeys(case.name for case in outcomes if case.task == task))
-
-
-def _shown_seconds(outcomes: Outcomes, case: Case) -> str:
-    times = seconds(outcomes, case)
-    if case.condition not in SLOW_LINKS:
-        return f"{times.mean():.0f}" if times.size else ""
-    return report.spread(times, 0) if times.size else ""
-
-
-def headline(outcomes: Outcomes, scale: Mapping[int, float]) -> Table:
-    """Tabulates the seconds of each condition; on slow links, with bytes and worth."""
-
-    def cells(case: Case) -> list[str]:
-        shown = [_shown_seconds(outcomes, case)]
-        if case.condition not in SLOW_LINKS:
-            return shown
-        if not (found := _found(outcomes, case)):
-            return ["", "", ""]
-        megabytes = np.mean([x.megabytes for x in found])
-        return [
-            *shown,
-            f"{megabytes:.0f}",
-            worth(seconds(outcomes, case).mean(), scale),
-        ]
-
-    return Table(
-        f"Seconds to a test loss of {TASKS[MAIN].target}",
-        (
-            "program",
-            *(x for link in SLOW_LINKS for x in (f"{link} link", "MB", "worth")),
-            *("fast link", "disturbed"),
-        ),
-        [
-            (name, *(x for each in CONDITIONS for x in cells(Case(MAIN, each, name))))
-            for name in _names(outcomes, MAIN)
-        ],
+    return np.array(
+        [getattr(x, field) * factor(x.loss) for x in outcomes.get(case, [])]
     )
 
 
-def held_out(outcomes: Outcomes) -> Table:
-    """Tabulates the seconds on the task that no setting was chosen on."""
-    return Table(
-        f"Seconds to a test loss of {TASKS[HELD_OUT].target} on the second task",
-        ("program", *(f"{link} link" for link in SLOW_LINKS)),
-        [
-            (
-                name,
-                *(
-                    _shown_seconds(outcomes, Case(HELD_OUT, x, name))
-                    for x in SLOW_LINKS
-                ),
-            )
-            for name in _names(outcomes, HELD_OUT)
-        ],
-    )
+def _label(name: str) -> str:
+    program = ENTRANTS[name].program
+    label = f"{name}, AdamW" if name == program else name
+    return f"{label} (simulated)" if program in SIMULATED else label
 
 
-def heats(outcomes: Outcomes, scale: Mapping[int, float]) -> Table:
-    """Tabulates what was measured, before any correction."""
-    rows = []
-    for case, found in outcomes.items():
-        steps, losses, measured, _, clock, late, slow_motion = np.transpose(found)
-        rows.append(
-            (
-                *case,
-                f"{steps.mean():,.0f}",
-                report.spread(losses, 3),
-                report.spread(measured, 0),
-                f"{clock.mean():,.0f}",
-                f"{late.mean():.0%}",
-                " or ".join(f"{x:g}" for x in np.unique(slow_motion)),
-            )
+def table(outcomes: Outcomes, task: str) -> Table:
+    """Tabulates the seconds of each condition; on slow links, with the bytes."""
+    columns = {}
+    for condition in dict.fromkeys([*SLOW_LINKS, *CONDITIONS]):
+        if any(case[:2] == (task, condition) for case in outcomes):
+            columns[f"{condition}, s"] = condition, "seconds"
+            if condition in SLOW_LINKS:
+                columns[f"{condition}, MB"] = condition, "megabytes"
+
+    def cell(name: str, condition: str, field: str) -> str:
+        figures = at_target(outcomes, Case(task, condition, name), field)
+        if not figures.any():
+            return ""
+        return (
+            report.spread(figures, 0) if field == "seconds" else f"{figures.mean():.0f}"
         )
-    perfect = ", ".join(f"{x:.0f} s for {n}" for n, x in scale.items())
-    return Table(
-        "The runs as measured",
-        (
-            *("task", "link", "program", "steps", "test loss", "seconds"),
-            *("clock", "late steps", "slow motion"),
-        ),
-        rows,
-        [f"Machines with a perfect network need {perfect}."],
-    )
+
+    rows = [
+        (_label(name), *(cell(name, *column) for column in columns.values()))
+        for name in sorted(ENTRANTS, key=lambda name: "Muon" not in name)
+    ]
+    title = f"Time and traffic to a test loss of {TASKS[task].target}"
+    return Table(title, ("program", *columns), [row for row in rows if any(row[1:])])
 
 
-def planner(outcomes: Outcomes, plans: Mapping[str, Mapping[str, float]]) -> Table:
-    """Tabulates the predicted seconds, by link and row, beside the measured ones."""
-    rows = []
-    for case in outcomes:
-        row = PLANNED.get((case.condition, case.name))
-        if row and case.task == MAIN:
-            measured = seconds(outcomes, case).mean()
-            predicted = plans[case.condition][row]
-            cells = f"{predicted:.0f}", f"{measured:.0f}"
-            rows.append((*case[1:], *cells, f"{predicted / measured - 1:+.0%}"))
-    columns = "link", "program", "predicted", "measured", "error"
-    return Table("Seconds to the target", columns, rows)
+def best_seconds(outcomes: Outcomes, link: str) -> dict[str, float]:
+    """Returns each program's seconds with its better optimizer, by that entrant."""
+    times = {name: at_target(outcomes, Case(MAIN, link, name)) for name in ENTRANTS}
+    best = {}
+    for seconds, name in sorted(
+        (x.mean(), name) for name, x in times.items() if x.size
+    ):
+        best.setdefault(ENTRANTS[name].program, (name, seconds))
+    return dict(x for program, x in best.items() if program != PERFECT)
 
 
 def figure(outcomes: Outcomes) -> Any:
-    """Draws one bar of seconds per program, on each slow link."""
-    drawn = plt.figure(figsize=(9, 3.1), layout="constrained")
-    axes = drawn.subplots(1, len(SLOW_LINKS), sharex=True, sharey=True)
+    """Draws one bar per program, on each slow link."""
+    drawn = plt.figure(figsize=(7.5, 4.2), layout="constrained")
+    axes = drawn.subplots(len(SLOW_LINKS), sharex=True)
     for ax, link in zip(axes, SLOW_LINKS, strict=True):
-        for name in _names(outcomes, MAIN):
-            times = seconds(outcomes, Case(MAIN, link, name))
-            if not times.size:
-                continue
-            program = ENTRANTS[name].program
-            is_ours = program not in (ALONE, *RIVALS)
+        for name, seconds in best_seconds(outcomes, link).items():
+            is_ours = ENTRANTS[name].program in OURS
             color = styles.COLORS[0][0] if is_ours else "0.75"
-            bar = ax.barh(f"decentral_jax: {name}" if is_ours else name, times.mean())
-            bar[0].set_color(color)
-            label = f"{times.mean():.0f} s" + ", counted" * (program in IN_LOCK_STEP)
-            ax.bar_label(bar, [label], padding=3, weight="bold" if is_ours else None)
+            bar = ax.barh("dj." * is_ours + _label(name), seconds, color=color)
+            weight = "bold" if is_ours else None
+            ax.bar_label(bar, [f"{seconds:.0f} s"], padding=3, weight=weight)
         ax.set_title(LINK_TITLES[link], loc="left", size="medium")
-        ax.margins(x=0.3)
+        ax.margins(x=0.15)
         ax.tick_params(length=0, labelbottom=False)
         ax.spines[:].set_visible(False)
-    axes[0].invert_yaxis()
-    title = "Seconds to the same loss, on eight emulated machines (shorter is better)"
+        ax.invert_yaxis()
+    title = "Time to the same loss on eight emulated machines (shorter is better)"
     drawn.suptitle(title, weight="bold")
     return drawn

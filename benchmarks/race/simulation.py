@@ -5,9 +5,12 @@ rivals can be tuned here, with this library's versions of their algorithms.
 """
 
 import functools
+import math
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import jax
 import numpy as np
 import optax
 
@@ -17,6 +20,10 @@ from benchmarks.race.jax_model import CLIP, model_of, optimizer_of, send_less
 from benchmarks.race.task import CONTEXT, MACHINES, MOST_STEPS, Task
 from experiments.quality import data, tasks
 from experiments.quality.training import trainer
+
+# A job with about the period of sites, on which their optimizer is tuned.
+LIKE_SITES = {"ratio": 140, "streaming": True}
+CHUNK = 4096  # entries, among which SparseLoCo chooses
 
 
 @functools.cache
@@ -39,6 +46,16 @@ def _algorithm(
     local = optax.chain(CLIP, optimizer)
     if program == "send_less":
         return send_less(optimizer, settings)
+    if program == "sites":  # whose real pace depends on the network
+        return send_less(optimizer, settings | LIKE_SITES)
+    if program == "SparseLoCo":
+        codec = dj.compression.chunked_top_k(settings["kept"], chunk=CHUNK, bits=2)
+        return dj.diloco(
+            local,
+            period=settings["period"],
+            outer=optax.sgd(settings["outer_rate"]),
+            exchange=dj.error_feedback(codec, feedback=settings["feedback"]),
+        )
     if program == "torchft":
         names = "period", "fragments", "delay", "blend"
         outer = optax.sgd(settings["outer_rate"], settings["momentum"], nesterov=True)
@@ -52,7 +69,15 @@ def simulate(
     task: Task, program: str, settings: dict[str, Any], seed: int, dictionary: Path
 ) -> float:
     """Returns the test loss of a program whose machines wait for each other."""
-    machines = 1 if program == ALONE else settings.get("machines", MACHINES)
+    loss = simulator(task, program, settings, dictionary)
+    return loss(settings["rate"], settings["decay"], seed)
+
+
+def simulator(
+    task: Task, program: str, settings: dict[str, Any], dictionary: Path
+) -> Callable[[float, float, int], float]:
+    """Returns a function from a learning rate, a weight decay, and a seed to a loss."""
+    machines = 1 if program == ALONE else MACHINES
     count = settings.get("accumulate", 1)
     single = texts(task, dictionary)
 
@@ -61,8 +86,10 @@ def simulate(
         inputs, labels = single.batches(seed, count * updates)
         return np.reshape(inputs, shape), np.reshape(labels, shape)
 
-    def optimizer(rate: optax.Schedule) -> optax.GradientTransformation:
-        return optimizer_of(rate, settings)
+    def optimizer(
+        rate: optax.Schedule, decay: float = 0.0
+    ) -> optax.GradientTransformation:
+        return optimizer_of(rate, settings | {"decay": decay})
 
     text = single._replace(batches=accumulated)
     updates = settings["steps"] // count
@@ -70,5 +97,17 @@ def simulate(
         model_of(task), lambda *_: text, optimizer, settings["rate"], updates, machines
     )
     method = tasks.Variant(program, functools.partial(_algorithm, program, settings))
-    outcome, _ = trainer(described, method, text)(settings["rate"], seed)
-    return outcome.loss
+    train = trainer(described, method, text)
+    return lambda rate, decay, seed: train(rate, seed, decay=decay)[0].loss
+
+
+def sparse_megabytes(task: Task, settings: dict[str, Any]) -> float:
+    """Returns what a machine of SparseLoCo sends at least, in its all-gathers.
+
+    The positions have an ideal code, and the messages no headers.
+    """
+    tokens = np.zeros((1, CONTEXT), np.int32)
+    params = jax.eval_shape(model_of(task).init, jax.random.key(0), tokens)
+    chunks = sum(x.size for x in jax.tree.leaves(params)) / CHUNK
+    bits = 2 * settings["kept"] + math.log2(math.comb(CHUNK, settings["kept"]))
+    return settings["steps"] / settings["period"] * (MACHINES - 1) * chunks * bits / 8e6

@@ -6,6 +6,7 @@ MACHINES = 8
 STEP_SECONDS = 0.1  # to which every step is padded
 # A heat counts if its loss is this near the target.
 TOLERANCE = 0.02
+TUNING_SEED = 100  # which the race does not use
 
 # The sequences of one machine's step.
 BATCH = 4
@@ -28,6 +29,10 @@ class Task(NamedTuple):
     heads: int
     target: float  # test loss
     fall_per_doubling: float  # of the loss at the target, if the steps double
+
+    def is_near(self, loss: float) -> bool:
+        """Returns whether a heat with this loss counts."""
+        return abs(loss - self.target) <= TOLERANCE
 
     def length_factor(self, loss: float) -> float:
         """Returns how many times as long a schedule must be to end at the target."""

@@ -1,5 +1,7 @@
 """The model and the optimizer of the race, in PyTorch."""
 
+from typing import Any
+
 import numpy as np
 import torch  # pyright: ignore[reportMissingImports]
 from torch import nn  # pyright: ignore[reportMissingImports]
@@ -52,12 +54,58 @@ class Model(nn.Module):
         return {path: x.detach().numpy() for path, x in self.params.items()}
 
 
-def adamw(model: Model, decay: float) -> torch.optim.Optimizer:
-    """Constructs the optimizer, for `update`."""
+class Muon(torch.optim.Optimizer):
+    """`experiments.training.optimizers.muon`, with Adam for all but the kernels.
+
+    PyTorch's own takes only matrices, and torchft takes only one optimizer.
+    """
+
+    def __init__(self, model: Model, decay: float):
+        super().__init__(model.parameters(), {"lr": 0.0, "decay": decay, "count": 0})
+        self._is_kernel = ["kernel" in path for path in model.params]
+
+    @torch.no_grad()
+    def step(self) -> None:
+        """Updates the parameters from their gradients."""
+        [group] = self.param_groups
+        count = group["count"] = group["count"] + 1
+        for param, is_kernel in zip(group["params"], self._is_kernel, strict=True):
+            state, grad = self.state[param], param.grad
+            if not state:
+                state |= {x: torch.zeros_like(param) for x in ("mean", "square")}
+            # Nesterov's momentum, without its bias.
+            beta = 0.95 if is_kernel else 0.9
+            step = state["mean"].lerp_(grad, 1 - beta) * (
+                beta / (1 - beta ** (count + 1))
+            )
+            step.add_(grad, alpha=(1 - beta) / (1 - beta**count))
+            if is_kernel:
+                step = 0.2 * max(param.shape) ** 0.5 * _orthogonalized(step)
+            else:
+                square = state["square"].lerp_(grad * grad, 0.001) / (1 - 0.999**count)
+                step /= square.sqrt() + 1e-8
+            param.sub_(step.add_(param, alpha=group["decay"]), alpha=group["lr"])
+
+
+def _orthogonalized(x: torch.Tensor) -> torch.Tensor:
+    if x.shape[0] > x.shape[1]:
+        return _orthogonalized(x.T).T
+    x = x / (x.norm() + 1e-8)
+    for _ in range(5):
+        square = x @ x.T
+        polynomial = square.addmm(square, square, beta=-4.775, alpha=2.0315)
+        x = x.addmm(polynomial, x, beta=3.4445)
+    return x
+
+
+def optimizer_of(model: Model, settings: dict[str, Any]) -> torch.optim.Optimizer:
+    """Constructs AdamW or Muon, for `update`."""
+    if settings["muon"]:
+        return Muon(model, settings["decay"])
     return torch.optim.AdamW(
         model.parameters(),
         betas=(0.9, B2),
-        weight_decay=decay,
+        weight_decay=settings["decay"],
         fused=True,
     )
 

@@ -15,7 +15,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 
 from benchmarks.race import task
 from benchmarks.race.machine import Machine
-from benchmarks.race.torch_model import Model, adamw, update
+from benchmarks.race.torch_model import Model, optimizer_of, update
 
 PORT = 29_783
 PATIENCE = 5.0  # seconds for which the others wait for a machine that has died
@@ -33,7 +33,7 @@ def ddp(machine: Machine) -> None:
         machine.number,
     )
     model = Model(machine)
-    optimizer = adamw(model, settings["decay"])
+    optimizer = optimizer_of(model, settings)
     # The model fits into one bucket, so DDP could not send during the backward pass.
     wrapped = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=25)
     state, exchange = None, default_hooks.allreduce_hook
@@ -79,7 +79,7 @@ def streaming_diloco(machine: Machine) -> None:
     name = f"djx{machine.number}"
     socket.gethostname = lambda: name
     model = Model(machine)
-    optimizer = adamw(model, settings["decay"])
+    optimizer = optimizer_of(model, settings)
     optimizer.register_step_post_hook(lambda *_: machine.pace())  # before DiLoCo's
     lighthouse_address = f"{machine.addresses[0]}:{PORT}"
     lighthouse = machine.number == 0 and LighthouseServer(
@@ -167,7 +167,7 @@ def gradient_mail(machine: Machine) -> None:
     role = "learner" if settings["syncer"] else "both"
     role = "syncer" if machine.number == task.MACHINES else role
     model = Model(machine)
-    optimizer = adamw(model, settings["decay"])
+    optimizer = optimizer_of(model, settings)
     alignments = {"overwrite": gm.Overwrite(), "blend": gm.Blend(0.5)}
     alignments |= {"carry": gm.Carry(), "adaptive": gm.Adaptive()}
     # It then sends updates in place of the model, and stores its state in fewer bits.

@@ -20,7 +20,7 @@ class Task(NamedTuple):
 
     model: nn.Module
     data: Callable[[Folders, int], Data]  # also takes the number of workers
-    optimizer: Callable[[optax.Schedule], optax.GradientTransformation]
+    optimizer: Callable[..., optax.GradientTransformation]
     rate: float  # at which the search for the all-reduce's best rate begins
     steps: int
     workers: int = 8

@@ -47,17 +47,18 @@ def loss_of(logits: Any, labels: Any) -> jax.Array:
 
 def trainer(
     task: Task, method: Method | Variant, data: Data, pretrained: Any = None
-) -> Callable[[float, int], tuple[Outcome, Any]]:
+) -> Callable[..., tuple[Outcome, Any]]:
     """Returns a function from a rate and a seed to an outcome and the trained model.
 
     All its calls share one compiled program. The seed determines the initial model,
     unless there is a `pretrained` one, and the batches, which are the same for all
-    methods. One worker alone takes those of the first worker.
+    methods. One worker alone takes those of the first worker. Keyword arguments of the
+    function are further numbers for the task's optimizer.
     """
     workers = 1 if method == ALONE else task.workers
 
-    def algorithm(rate):
-        return method.wrap(task.optimizer(schedule(rate, task.steps)), task)
+    def algorithm(rate, **others):
+        return method.wrap(task.optimizer(schedule(rate, task.steps), **others), task)
 
     # On a CPU, workers that take turns are faster than a batch of them.
     @jax.custom_batching.sequential_vmap
@@ -77,8 +78,8 @@ def trainer(
         state = params, statistics, algorithm(1.0).init(params)
         return jax.tree.map(lambda x: jnp.broadcast_to(x, (workers, *x.shape)), state)
 
-    def advance(rate, state, batches):
-        tx = algorithm(rate)
+    def advance(settings, state, batches):
+        tx = algorithm(**settings)
 
         def step(state, batch):
             params, statistics, opt_state = state
@@ -119,12 +120,13 @@ def trainer(
     )
     each = max(k for k in range(1, LONGEST + 1) if task.steps % k == 0)
 
-    def train(rate: float, seed: int) -> tuple[Outcome, Any]:
+    def train(rate: float, seed: int, **others: float) -> tuple[Outcome, Any]:
+        settings = jax.tree.map(jnp.float32, {"rate": rate, **others})
         state, logged = start(jax.random.key(seed), pretrained), []
         examples = data.batches(seed, task.steps)
         for first in range(0, task.steps, each):
             batches = [x[:workers, first : first + each] for x in examples]
-            state, numbers = advance_all(jnp.float32(rate), state, batches)
+            state, numbers = advance_all(settings, state, batches)
             logged.append(np.asarray(numbers[0]))
         loss, accuracy, variables = evaluate(state, *data.test)
         medians = np.median(np.concatenate(logged), axis=0)

@@ -8,7 +8,7 @@ from experiments.quality.tasks import Method, Task, Variant
 from experiments.quality.training import trainer
 
 # The all-reduce's best learning rate on each task, from the experiment's table in
-# `docs/experiments.md`. A test compares them with that table.
+# `experiments/tables/quality/quality.csv`. A test compares them with that table.
 RATES = {
     "language": 0.02,
     "mnist": 0.2,

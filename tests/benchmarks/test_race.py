@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from benchmarks.race import __main__ as race
-from benchmarks.race import heat, machine, results, search, task
+from benchmarks.race import heat, machine, results, search, task, trials, tuning
 from benchmarks.race.entrants import CONDITIONS, ENTRANTS
 from benchmarks.race.jax_model import model_of
 from benchmarks.race.results import Case
@@ -23,12 +23,11 @@ from benchmarks.race.simulation import simulate
 from experiments.errors import UsageError
 from experiments.quality.training import schedule
 
-SCALE = {1: 800.0, 2: 400.0, 4: 200.0, 8: 100.0}
 MAIN = task.TASKS[task.MAIN]
 
 
 def outcome(seconds, loss=MAIN.target, steps=1000):
-    return heat.Outcome(steps, loss, seconds, 30.0, 1.0, 0.01)
+    return heat.Outcome(steps, loss, seconds, 30.0, 0.01)
 
 
 class Clock:
@@ -93,16 +92,6 @@ def test_a_machine_that_returns_reads_no_text_twice(start_machine):
     assert batches == [0, 1, 2, 3]
 
 
-def test_in_lock_step_a_late_machine_costs_nothing_but_the_exchange_does():
-    """In each step, one machine is a second late, and the exchange takes 0.5."""
-    ends = 1.6 * np.arange(1, 31)
-    waits = np.resize([0.5, 1.5], 30)
-    logs = [np.stack([ends, x, x < 1], 1) for x in (waits, 2 - waits)]
-    seconds, late = heat.summarize(logs, 50.0, is_in_lock_step=True)
-    assert (seconds, late) == pytest.approx((30 * 0.6 + 2, 0.5))
-    assert heat.summarize(logs, 50.0, is_in_lock_step=False)[0] == 50
-
-
 def test_pytorch_and_jax_have_the_same_schedule(standard_promotion):
     shares = [task.rate_share(step, 200) for step in range(200)]
     np.testing.assert_allclose(shares, schedule(1.0, 200)(np.arange(200)), atol=1e-6)
@@ -111,58 +100,65 @@ def test_pytorch_and_jax_have_the_same_schedule(standard_promotion):
 @pytest.mark.parametrize("name", ENTRANTS)
 def test_schedules_end_with_an_exchange(name):
     for condition in CONDITIONS:
-        settings = ENTRANTS[name].settings_for(condition)
-        assert settings["steps"] % search.whole_steps(settings) == 0
+        if getattr(ENTRANTS[name], condition) is not None:
+            settings = trials.tuned(name, condition)
+            unit = settings.get("period", 1) * settings.get("accumulate", 1)
+            assert settings["steps"] % unit == 0
+
+
+@pytest.mark.parametrize(("rate", "decay"), [(0.0068, 0.012), (0.002, 0.075)])
+def test_five_trials_choose_the_settings(rate, decay, tmp_path, monkeypatch):
+    def loss(*tried):
+        distance = np.abs(np.log(np.divide(tried[:2], (rate, decay)))).sum()
+        return MAIN.target - MAIN.fall_per_doubling + float(distance)
+
+    monkeypatch.setattr(tuning, "simulator", lambda *_: loss)
+    monkeypatch.setattr(trials, "FILE", tmp_path / "trials.csv")
+    trials.FILE.touch()
+    first = trials.tuned("one machine", "distant")
+    for _ in range(2):
+        tuning.tune("one machine", "distant", tmp_path)
+    assert len(trials.of("one machine", "distant")) == 5
+    best = {"rate": rate, "decay": decay, "steps": first["steps"] / 2}
+    assert trials.tuned("one machine", "narrow") == first | best
+
+
+def test_whoever_has_raced_has_had_five_trials():
+    for _, link, name in results.near_target():
+        assert len(trials.of(name, link) or trials.of(name, "distant")) == 5, name
 
 
 @pytest.mark.quick
 @pytest.mark.parametrize("fall", [0.1, 0.3])  # per doubling; the task assumes 0.13
 def test_a_heat_that_misses_the_target_is_repeated_with_another_length(
-    fall, monkeypatch
+    fall, monkeypatch, tmp_path
 ):
     tried = []
 
-    def run(case, seed, steps, options):
-        tried.append(steps)
+    def run(case, seed, settings, options):
+        tried.append(steps := settings["steps"])
         return outcome(steps, MAIN.target - fall * np.log2(steps / 3000), steps)
 
     case = Case(task.MAIN, "distant", "DDP")
     monkeypatch.setattr(search, "_heat", run)
-    found = search.to_target(case, 0, None)
+    options = argparse.Namespace(heats=tmp_path / "heats.csv")
+    found = search.to_target(case, 0, options)
     assert abs(found.loss - MAIN.target) <= task.TOLERANCE
     assert len(tried) > 1
     assert {steps % ENTRANTS["DDP"].distant["accumulate"] for steps in tried} == {0}
 
     monkeypatch.setattr(search, "_heat", lambda *_: outcome(1.0, loss=3.0))
+    assert search.to_target(case, 0, options) == pytest.approx(found, rel=1e-4)
     with pytest.raises(RuntimeError, match="DDP has missed the target"):
-        search.to_target(case, 0, None)
-
-
-def test_in_lock_step_further_seeds_are_simulated_at_the_measured_pace(
-    monkeypatch, tmp_path
-):
-    def run(words, env):
-        found = outcome(400.0)
-        if "--simulate" in words:
-            found = outcome(1.0, loss=1.7, steps=1500)
-        return json.dumps(found._asdict())
-
-    monkeypatch.setattr(search.subprocess, "check_output", run)
-    options = argparse.Namespace(
-        slow_motion=1, torch_python="", dictionary_dir="", out=tmp_path
-    )
-    job, sites = (Case(task.MAIN, "narrow", name) for name in ("send_less", "sites"))
-    assert search.to_target(job, 1, options)[:4] == (1500, 1.7, 600, 45)
-    assert search.to_target(job, 0, options) == outcome(400.0)
-    assert search.to_target(sites, 1, options) == outcome(400.0)
+        search.to_target(case, 1, options)
 
 
 def test_only_the_first_task_has_several_seeds_and_only_on_the_slow_links():
     options = argparse.Namespace(
-        tasks=task.TASKS, conditions=CONDITIONS, only=["DDP", "sites"], seeds=3
+        tasks=task.TASKS, conditions=CONDITIONS, only=["DDP", "torchft, Muon"], seeds=3
     )
     heats = collections.Counter(case for case, _ in race.heats_of(options))
-    assert {case[:2]: n for case, n in heats.items() if case.name == "sites"} == {
+    assert {case[:2]: n for case, n in heats.items() if case.name != "DDP"} == {
         (task.MAIN, "distant"): 3,
         (task.MAIN, "narrow"): 3,
         (task.MAIN, "fast"): 1,
@@ -171,6 +167,7 @@ def test_only_the_first_task_has_several_seeds_and_only_on_the_slow_links():
         (task.HELD_OUT, "narrow"): 1,
     }
     assert Case(task.HELD_OUT, "distant", "DDP") not in heats
+    assert heats[Case(task.MAIN, "distant", "DDP")] == 1
 
 
 def test_on_the_narrow_link_the_model_needs_four_steps_up_and_down():
@@ -184,36 +181,22 @@ def test_on_the_narrow_link_the_model_needs_four_steps_up_and_down():
 
 def test_the_tables_compare_at_the_same_loss():
     half_way = MAIN.target + MAIN.fall_per_doubling
-    second = task.TASKS[task.HELD_OUT].target
-    of_main = {
-        ("distant", "one machine"): [outcome(800)],
+    found = {
+        ("distant", "one machine"): [outcome(800)._replace(megabytes=0)],
         ("distant", "sites"): [outcome(190), outcome(200), outcome(105, half_way)],
-        ("distant", "DDP"): [outcome(900)],
-        ("narrow", "sites"): [outcome(141.4)],
-        ("disturbed", "sites"): [outcome(250)],
-        ("fast", "DDP"): [outcome(141.4)],
+        ("narrow", "sites"): [outcome(300)],
+        ("narrow", "sites, Muon"): [outcome(141)],
+        ("disturbed", "sites, Muon"): [outcome(250)],
     }
-    outcomes = {Case(task.MAIN, *case): found for case, found in of_main.items()}
-    outcomes[Case(task.HELD_OUT, "distant", "one machine")] = [outcome(700, second)]
-    outcomes[Case(task.HELD_OUT, "narrow", "sites")] = [outcome(170, second)]
-    assert results.headline(outcomes, SCALE).rows == [
-        ("one machine", "800", "30", "1.0", "800", "30", "1.0", "800", ""),
-        ("sites", "200 ± 10", "30", "4.0", "141", "30", "5.7", "", "250"),
-        ("DDP", "900", "30", "below 1", "", "", "", "141", ""),
+    outcomes = {Case(task.MAIN, *case): x for case, x in found.items()}
+    assert results.table(outcomes, task.MAIN).rows == [
+        ("sites, Muon", "141", "30", "", "", "250"),
+        ("one machine, AdamW (simulated)", "800", "", "800", "", ""),
+        ("sites, AdamW", "300", "30", "200 ± 10", "40", ""),
     ]
-    assert results.held_out(outcomes).rows == [
-        ("one machine", "700", "700"),
-        ("sites", "", "170"),
-    ]
-    measured = results.heats(outcomes, SCALE).rows
-    assert [row[5] for row in measured[:2]] == ["800", "165 ± 52"]
-    plans = {"distant": {"one machine": 800, "sites": 250}}
-    plans |= {"narrow": {"sites": 141.4}, "fast": {"all-reduce": 70.7}}
-    errors = [row[-1] for row in results.planner(outcomes, plans).rows]
-    assert errors == ["+0%", "+25%", "+0%", "-50%"]
-    distant, narrow = results.figure(outcomes).axes
-    assert [bar.get_width() for bar in narrow.patches] == pytest.approx([800, 141.4])
-    assert [x.get_text() for x in distant.texts] == ["800 s", "200 s", "900 s, counted"]
+    narrow, distant = results.figure(outcomes).axes
+    assert [bar.get_width() for bar in narrow.patches] == [141, 800]
+    assert [x.get_text() for x in distant.texts] == ["200 s", "800 s"]
 
 
 def test_a_missing_rival_is_an_error_before_any_heat():
