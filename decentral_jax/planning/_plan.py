@@ -15,7 +15,8 @@ import optax
 from decentral_jax._core.checks import check_int, check_interval
 from decentral_jax._core.wording import counted
 from decentral_jax.algorithms._send_less import period_of_send_less
-from decentral_jax.planning import _to_loss
+from decentral_jax.algorithms._send_less._flat import flat_turns
+from decentral_jax.planning import _ratios, _to_loss
 from decentral_jax.planning._families import (
     ALL_REDUCE,
     Family,
@@ -56,6 +57,11 @@ INSTEAD = {
 FLAT = (
     'The flat rule is outer="flat", in dj.send_less or dj.sites.Site. It needs the\n'
     "learning rate of one machine, and its weight decay divided by the workers."
+)
+STREAMING = (
+    "Its best job sends during the steps, and needs {seconds} seconds. Give it\n"
+    "one machine's tuned optimizer, with sqrt(workers) times the learning rate:\n"
+    "{call}"
 )
 OTHERS = "Other algorithms, which need tuning, and whose loss this plan does not know:"
 
@@ -129,6 +135,10 @@ class Plan(Sequence[PlannedStep]):
       flat_call: Like `call`, but out of `flat_to_loss`; it is empty if `call` is at
         most 10% later. It needs another `optimizer`: that of one machine, with its
         weight decay divided by the number of workers.
+      streaming_call: Like `flat_call`, with `streaming=True`, whose messages travel
+        during the step. It is empty if another job is more than 10% sooner, or if
+        `call` is the all-reduce. :doc:`/choosing` has the recipe for its `optimizer`.
+      streaming_to_loss: The `TimeToLoss` of that call, or None.
     """
 
     steps: tuple[PlannedStep, ...]
@@ -142,6 +152,8 @@ class Plan(Sequence[PlannedStep]):
     doubt: str = ""
     flat_to_loss: tuple[TimeToLoss, ...] = ()
     flat_call: str = ""
+    streaming_call: str = ""
+    streaming_to_loss: TimeToLoss | None = None
 
     def __getitem__(self, index: Any) -> Any:
         return self.steps[index]
@@ -184,7 +196,10 @@ class Plan(Sequence[PlannedStep]):
         lines += filter(None, (self.doubt, self.note))
         if self.flat_to_loss:
             lines.append(FLAT)
-        if self.flat_call:
+        if self.streaming_to_loss:
+            seconds = _to_loss.number(self.streaming_to_loss.seconds)
+            lines.append(STREAMING.format(seconds=seconds, call=self.streaming_call))
+        elif self.flat_call:
             lines.append(f"With it, the best job is {self.flat_call}")
         if self.soonest in INSTEAD:
             lines.append(INSTEAD[self.soonest])
@@ -373,8 +388,7 @@ def _advised(
     by_name = {family.name: family for family in ratios}
 
     def call_for(row: TimeToLoss, is_flat: bool = False) -> str:
-        shown = round(_to_loss.rounded(row.steps))
-        needed = None if num_steps is None else max(shown, num_steps)
+        needed = race.steps_of(row)
         return call_of(by_name[row.name].ratio, needed, different_data, is_flat)
 
     to_loss = [race.all_reduce(all_reduce.name, all_reduce.seconds)]
@@ -393,6 +407,11 @@ def _advised(
     flat_to_loss = race.with_flat_rule(jobs) if suits_flat else []
     flat_job = _soonest([soonest, *flat_to_loss])
     flat_call = "" if flat_job is soonest else call_for(flat_job, is_flat=True)
+    streaming, streaming_call = None, ""
+    if not different_data and soonest.name != all_reduce.name:
+        found = _in_fragments(step, params, network, compute, race, all_reduce)
+        if found and _soonest([found[0], flat_job]) is found[0]:
+            streaming, streaming_call = found
     # One machine lacks the others' kinds of data, and sites do not correct for them.
     if not different_data and network.num_workers > 1:
         try:
@@ -419,7 +438,37 @@ def _advised(
         doubt=_doubt(network, all_reduce),
         flat_to_loss=tuple(flat_to_loss),
         flat_call=flat_call,
+        streaming_call=streaming_call,
+        streaming_to_loss=streaming,
     )
+
+
+def _in_fragments(
+    step: Callable[..., PlannedStep],
+    params: Any,
+    network: Network,
+    compute: float,
+    race: Race,
+    all_reduce: PlannedStep,
+) -> tuple[TimeToLoss, str] | None:
+    """Predicts the flat rule in fragments, with its call, if it suits the run."""
+    sending = (
+        all_reduce.bytes_sent
+        / network.bandwidth[~np.eye(race.workers, dtype=bool)].min()
+    )
+    lower, higher = _ratios.STREAMING_RATIOS
+    ratio = lower if _ratios.STREAMING_MARGIN * sending <= lower * compute else higher
+    call = functools.partial(call_of, ratio, is_flat=True, streaming=True)
+    with contextlib.suppress(*REFUSALS):
+        if turns := flat_turns(params, ratio, race.num_steps):
+            name = f"send_less in fragments, ratio {ratio}"
+            seconds = step(name, construct(call(None), 0.1), overlap=compute).seconds
+            # The worth is the same at all ratios up to 200, given the exchanges.
+            for row in race.with_flat_rule(
+                [race.send_less(name, seconds, 200, turns[0])]
+            ):
+                return row, call(race.steps_of(row))
+    return None
 
 
 def _soonest(rows: Sequence[TimeToLoss]) -> TimeToLoss:

@@ -12,6 +12,10 @@ LOSS_PERCENT = {
 }
 # On different data, a higher ratio leaves a bias, which no further steps remove.
 HIGHEST_FOR_DIFFERENT_DATA = 30
+# Those of the flat rule in fragments, on the distant and the narrow link of
+# `benchmarks.race`. On the latter, its arrays fill 1 / 1.6 of a step's time.
+STREAMING_RATIOS = 50, 90
+STREAMING_MARGIN = 1.6
 
 EXPLANATION = (
     "The last column is the rise in loss in equal steps, on small language models."
@@ -23,9 +27,11 @@ def call_of(
     num_steps: int | None,
     different_data: bool = False,
     is_flat: bool = False,
+    streaming: bool = False,
 ) -> str:
     """Returns the code that constructs `dj.send_less`."""
     options = ", different_data=True" * different_data + ', outer="flat"' * is_flat
+    options += ", streaming=True" * streaming
     return f"dj.send_less(optimizer, ratio={ratio}, num_steps={num_steps}{options})"
 
 

@@ -74,6 +74,10 @@ class Race(NamedTuple):
             steps = high
         return TimeToLoss(name, steps, steps * step_seconds)
 
+    def steps_of(self, row: TimeToLoss) -> int | None:
+        """Returns the `num_steps` of a row's call."""
+        return self.num_steps and max(round(rounded(row.steps)), self.num_steps)
+
     def all_reduce(self, name: str, step_seconds: float) -> TimeToLoss:
         return self.time(name, step_seconds, lambda _: self.workers)
 
@@ -136,6 +140,10 @@ def rounded(x: float) -> float:
     return float(f"{x:.3g}")
 
 
+def number(x: float) -> str:
+    return f"{rounded(x):,.{0 if x >= 100 else 3}f}"
+
+
 def describe(
     rows: Sequence[TimeToLoss],
     flat_rows: Sequence[TimeToLoss],
@@ -143,9 +151,6 @@ def describe(
     width: int,
 ) -> list[str]:
     """Returns the lines of a table, with what it assumes, and what follows from it."""
-
-    def number(x: float) -> str:
-        return f"{rounded(x):,.{0 if x >= 100 else 3}f}"
 
     def line(name: str, steps: str, seconds: str, flat: str) -> str:
         cells = f"{name:<{width}}{steps:>10}{seconds:>13}"
