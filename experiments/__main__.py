@@ -7,13 +7,17 @@ import sys
 # What the extra `experiments` installs. An import of scikit-learn misses "sklearn", and
 # a search for its files or its version misses "scikit-learn".
 EXTRA = ("flax", "matplotlib", "plotly", "rich", "scikit-learn", "sklearn", "tyro")
-# The command `quick` compiles for longer than it trains, so XLA optimizes less for it.
+# Short commands compile for longer than they train, so XLA optimizes less for them.
 # Versions of XLA that lack the extra option ignore it.
 FAST_COMPILING = (
     "--xla_backend_optimization_level=1 --xla_llvm_disable_expensive_passes=true "
     "--xla_backend_extra_options=xla_cpu_disable_new_fusion_emitters=true,"
     "xla_cpu_disable_tiled_emitter=true"
 )
+XLA_FLAGS = {
+    "papers": f"{FAST_COMPILING} --xla_force_host_platform_device_count=8",
+    "quick": FAST_COMPILING,
+}
 
 
 def main() -> None:
@@ -26,9 +30,9 @@ def main() -> None:
     # Imports and tracing create millions of objects, and hardly any garbage. Let Python
     # look for it less often.
     gc.set_threshold(100_000, 20, 100)
-    if sys.argv[1:2] == ["quick"]:
+    if flags := XLA_FLAGS.get("".join(sys.argv[1:2])):
         # XLA obeys the last of equal flags, so the user's flags come last.
-        os.environ["XLA_FLAGS"] = f"{FAST_COMPILING} {os.environ.get('XLA_FLAGS', '')}"
+        os.environ["XLA_FLAGS"] = f"{flags} {os.environ.get('XLA_FLAGS', '')}"
     try:
         from experiments import commands
 

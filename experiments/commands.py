@@ -1,4 +1,4 @@
-"""Command line of the experiments. To begin, run `python -m experiments quick`."""
+"""Command line of the experiments. To begin, run `python -m experiments papers`."""
 
 import dataclasses
 import shlex
@@ -27,6 +27,7 @@ from experiments.runs import (
     multi_level,
     one_label,
     pace,
+    papers,
     published,
     quality,
     quick,
@@ -43,7 +44,8 @@ from experiments.training import provenance
 # Maps each command name to its options class and its function. If the options are
 # `RunOptions`, the function also receives an output that the command line closes.
 COMMANDS: dict[str, tuple[type, Callable[..., Any]]] = {
-    "quick": (quick.Quick, quick.run),  # first, so that new users find it
+    "papers": (papers.Papers, papers.run),  # first, so that new users find it
+    "quick": (quick.Quick, quick.run),
     "algorithms": (compare.Algorithms, compare.list_algorithms),
     "apam": (apam.Apam, apam.run),
     "async-diloco": (async_diloco.AsyncDiLoCo, async_diloco.run),
@@ -92,7 +94,7 @@ def parse(arguments: Sequence[str] | None = None) -> Any:
         {name: options for name, (options, _) in COMMANDS.items()},
         prog=PROGRAM,
         description="Experiments with decentralized training algorithms. To begin, run "
-        f"`{PROGRAM} quick`, which takes half a minute. To print the versions of "
+        f"`{PROGRAM} papers`, which takes half a minute. To print the versions of "
         "all packages, pass --version.",
         args=[name or "--help", *rest],
         config=config,

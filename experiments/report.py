@@ -43,6 +43,9 @@ class Output:
 
     Args:
       options: Options of the experiment, a dataclass with the folder `out`.
+
+    Attributes:
+      last_words: What to print at the very end, if anything.
     """
 
     def __init__(self, options: Any):
@@ -51,6 +54,7 @@ class Output:
         self.progress = Progress(self.console)
         self.folder = Path(options.out)
         self.origin = provenance(options)
+        self.last_words = ""
         self._options, self._begin = options, time.perf_counter()
         self._written: list[str] = []
         self._charts: list[html_report.Chart] = []
@@ -105,6 +109,8 @@ class Output:
         """Prints the names of the written files."""
         files = ", ".join(self._written)
         self.console.print(f"Wrote {files} to {self.folder}.", soft_wrap=True)
+        if self.last_words:
+            self.console.print(self.last_words, highlight=False, soft_wrap=True)
 
     def _seconds(self) -> float:
         """Returns the seconds of computing, including interrupted runs if resumed."""

@@ -67,7 +67,7 @@ class Model(nn.Module):
 
 @dataclasses.dataclass
 class Quick(settings.RunOptions):
-    """Start here: shows in a minute what more machines bring on your network."""
+    """Shows in a minute what more machines bring on your network."""
 
     mbit: float = 100.0
     """Bandwidth at which each worker sends, in Mbit/s."""
