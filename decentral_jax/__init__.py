@@ -1,43 +1,39 @@
-"""Decentralized and communication-efficient optimization for JAX.
+"""Decentralized and communication-efficient training for JAX, with optax.
 
-Write the training step for one worker, name the axis, run it under any map.
-On a slow network, keep the optimizer that you have tuned on one machine, divide its
-weight decay by the number of workers, and send up to 200 times fewer bytes:
+Write the step for one worker, name the axis, and run it under `shard_map`, `pmap`, or
+`vmap`. The transformations communicate over the axis "workers":
 
->>> import decentral_jax as dj, optax
->>> schedule = optax.linear_schedule(0.006, 0.0, 1050)  # our race also had a warm-up
->>> adamw = optax.adamw(schedule, weight_decay=0.1 / 8)
->>> tx = dj.send_less(adamw, ratio=200, num_steps=1050, outer="flat")
+>>> import decentral_jax as dj, jax, optax
+>>> tx = optax.chain(optax.sgd(0.1), dj.gossip(dj.topology.ring(4)))
+>>> def step(params, grads):
+...     updates, _ = tx.update(grads, tx.init(params), params)
+...     return params + updates
+>>> params = jax.numpy.array([9.0, 0.0, 0.0, 0.0])  # one per worker
+>>> print(jax.vmap(step, axis_name="workers")(params, 0 * params).round())
+[3. 3. 0. 3.]
 
-Seconds to the same loss, for a small language model on eight emulated machines with a
-round trip of 60 ms. Those of DDP and `send_less` are counted, from padded steps and
-measured exchanges. All are means of three seeds; our programs have twice the rate of
-one machine. On the README's narrow link, where bytes count, sites tie with torchft.
+The algorithms of five papers:
 
-    one machine        ############################################# 535
-    one machine, Muon  ########################### 326
-    DDP                ####################################### 468
-    torchft            ################## 218
-    GradientMail       #################### 239
-    send_less          ######### 113
-    sites              ########## 117
+- `dj.detag`: gradient tracking with accelerated gossip, for sparse graphs.
+- `dj.detached_sgd`: DEF and DEF-A, error feedback for strong compression.
+- `dj.d_grab`: the workers order their examples together.
+- `dj.apam`: asynchronous AMSGrad, for workers of different speeds.
+- `dj.mll_sgd`: Multi-Level Local SGD, for fast links within hubs.
 
-No rival had Muon: with Muon on both sides, we estimate that torchft's algorithm is a
-little faster than ours on the narrow link. With our weight decay, one machine needs an
-estimated 490 seconds, not 535.
+On a slow network, take the optimizer that you have tuned on one machine, and multiply
+its learning rate by the square root of the number of workers:
 
-Most programs need only these calls:
+>>> schedule = optax.warmup_cosine_decay_schedule(0.0, 0.003 * 8**0.5, 50, 1000)
+>>> adamw = optax.adamw(schedule, weight_decay=0.03)
+>>> tx = dj.send_less(adamw, ratio=90, num_steps=1000, outer="flat", streaming=True)
 
-- `dj.send_less` wraps an optax optimizer for one job on a slow network.
+Around the algorithms:
+
 - `dj.Workers` runs the step on all workers: on one device, on many, or, after
   `dj.initialize`, on several machines.
 - `dj.sites.Site` lets independent jobs train one model through a bucket or a folder.
-- `dj.planning.plan` predicts which of these is soonest on your network.
+- `dj.planning.plan` predicts the fastest way to train on your network.
 - `dj.data.Loader` and `dj.checkpoints.Checkpoints` feed and save a run.
-
-The library also has the algorithms of five papers: DeTAG (`dj.detag`), detached error
-feedback (`dj.detached_sgd`), D-GraB (`dj.d_grab`), APAM (`dj.apam`), and Multi-Level
-Local SGD (`dj.mll_sgd`).
 
 `help` on any of them shows an example. `dj.algorithms` has all other algorithms,
 `dj.transforms` their parts, and `python -m decentral_jax` lists the commands.

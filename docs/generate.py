@@ -19,6 +19,10 @@ from drawings import draw_all
 
 import decentral_jax as dj
 
+# The experiments are in the checkout, and not installed.
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from experiments.pages import rows_of
+
 DOCS = Path(__file__).resolve().parent
 # One layer, whose bytes the tables count.
 LAYER = jax.ShapeDtypeStruct((1024, 1024), "float32")
@@ -242,19 +246,14 @@ def topologies() -> str:
 
 def ratios() -> str:
     """Returns the ranges of what `dj.send_less` has cost on the measured tasks."""
-    pages = "".join(page.read_text("utf-8") for page in DOCS.rglob("*.md"))
-
-    def rows_of(name: str) -> list[list[str]]:
-        measured = pages.split(f"<!-- table: {name} -->")[1].split("<!--")[0]
-        lines = [line for line in measured.splitlines() if line.startswith("|")]
-        return [line.strip("| ").split(" | ") for line in lines[2:]]
-
-    tasks = rows_of("quality/quality")
+    tasks = rows_of(DOCS, "quality/quality")
     # Further language models have run at some of the ratios.
     further: dict[str, list[float]] = {"30": [], "200": [], "1000": []}
     for run in "worth", "sizes":
-        eight = {row[0]: row[-1].split()[0] for row in rows_of(f"{run}/all_reduces")}
-        for task, method, loss, *_ in rows_of(f"{run}/worth"):
+        eight = {
+            row[0]: row[-1].split()[0] for row in rows_of(DOCS, f"{run}/all_reduces")
+        }
+        for task, method, loss, *_ in rows_of(DOCS, f"{run}/worth"):
             if ratio := re.fullmatch(r"send_less, ratio (\d+)", method):
                 rise = float(loss.split()[0]) / float(eight[task]) - 1
                 further[ratio[1]].append(round(100 * rise, 1))

@@ -4,19 +4,47 @@ Each table is between two comments, on exactly one page:
 
     <!-- table: faults/summary -->
     <!-- end of table -->
+
+Or else it is a raw table, which the pages only link: the CSV file with its name in the
+folder `RAW`, such as "flat/worth.csv". Its other lines begin with "#".
 """
 
 import re
 from pathlib import Path
 
+from decentral_jax._core.text_files import csv_line, csv_rows, without_apostrophe
 from experiments.errors import UsageError
 from experiments.limits import read_result
+
+RAW = "../experiments/tables"  # from the folder of the documentation
 
 
 def shown_table(docs: Path, name: str) -> str:
     """Returns what the pages show as a table, or "" if they have no place for it."""
+    if (raw := _raw_file(docs, name)).exists():
+        return read_result(raw)
     places = [_place(name).search(text) for text in _texts(docs).values()]
     return "".join(place[2] for place in places if place)
+
+
+def rows_of(docs: Path, name: str) -> list[list[str]]:
+    """Returns the cells of a table, without its head."""
+    text = shown_table(docs, name)
+    if not _raw_file(docs, name).exists():
+        text = as_csv(text)
+    _, *rows = csv_rows(x for x in text.splitlines() if not x.startswith("#"))
+    return [[*map(without_apostrophe, row)] for row in rows]
+
+
+def as_csv(markdown: str) -> str:
+    """Converts a table, and makes comments of the lines around it."""
+    lines = []
+    for line in re.sub(r"</?small>|\\", "", markdown).splitlines():
+        if line.startswith("|") and not line.startswith("| ---"):
+            lines.append(csv_line(cell.strip() for cell in line.split("|")[1:-1]))
+        elif line and not line.startswith("|"):
+            lines.append(f"# {line}")
+    return "".join(f"{line.rstrip()}\n" for line in lines)
 
 
 def write_table(docs: Path, name: str, file: Path, command: str) -> None:
@@ -49,6 +77,9 @@ def write_table(docs: Path, name: str, file: Path, command: str) -> None:
         f"Software: {origin['packages']}. Commit: {origin['commit']}.</small>"
     )
     shown = f"{table}`{command}`\n\n{machine}\n"
+    if (raw := _raw_file(docs, name)).exists():
+        raw.write_text(as_csv(shown), encoding="utf-8")
+        return
     texts = _texts(docs)
     pages = [page for page, text in texts.items() for _ in _place(name).finditer(text)]
     if len(pages) != 1:
@@ -58,6 +89,10 @@ def write_table(docs: Path, name: str, file: Path, command: str) -> None:
         )
     text = _place(name).sub(lambda place: place[1] + shown + place[3], texts[pages[0]])
     pages[0].write_text(text, encoding="utf-8")
+
+
+def _raw_file(docs: Path, name: str) -> Path:
+    return docs / RAW / f"{name}.csv"
 
 
 def _texts(docs: Path) -> dict[Path, str]:

@@ -11,7 +11,9 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from benchmarks.race.entrants import ALONE, ENTRANTS, RIVALS
+from benchmarks.race import jax_model, results
+from benchmarks.race.entrants import ALONE, CONDITIONS, ENTRANTS, SLOW_LINKS
+from benchmarks.race.task import MAIN
 from decentral_jax._core import worth
 from decentral_jax.planning._ratios import LOSS_PERCENT
 from experiments.quality.tasks import ALL_REDUCE, RATIOS, TASKS, Method
@@ -50,18 +52,28 @@ def of_text(call):
     return called(lambda: eval(call, scope | {"num_steps": 1, "adamw": OPTIMIZER}))
 
 
+def call_of_the_race(link):
+    settings = ENTRANTS["send_less"].settings_for(link)
+    with mock.patch.object(optax, "chain"):
+        return called(lambda: jax_model.send_less(OPTIMIZER, settings))
+
+
 @pytest.fixture(scope="module")
 def measured():
     methods = [ALL_REDUCE, *(Method("send_less", ratio) for ratio in RATIOS)]
-    return {
-        called(lambda method=method, task=task: method.wrap(OPTIMIZER, task))
-        for method in methods
-        for task in TASKS.values()
-    } | {
-        called(lambda job=job, ratio=ratio: job(ratio, 100).make(OPTIMIZER))
-        for job, run in ((streaming_job, Worth), (flat_job, Flat))
-        for ratio in run.ratios
-    }
+    return (
+        {
+            called(lambda method=method, task=task: method.wrap(OPTIMIZER, task))
+            for method in methods
+            for task in TASKS.values()
+        }
+        | {
+            called(lambda job=job, ratio=ratio: job(ratio, 100).make(OPTIMIZER))
+            for job, run in ((streaming_job, Worth), (flat_job, Flat))
+            for ratio in run.ratios
+        }
+        | {*map(call_of_the_race, SLOW_LINKS)}
+    )
 
 
 @pytest.mark.slow
@@ -69,7 +81,9 @@ def measured():
 def test_pages_recommend_measured_calls(name, measured):
     algorithms = "|".join(dj.algorithms.__all__)
     arguments = r"\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*\)"
-    calls = re.findall(rf"dj\.(?:{algorithms}){arguments}", page(name))
+    # The README's table of the papers comes before its advice.
+    advice = page(name).rpartition("## Slow networks")[2]
+    calls = re.findall(rf"dj\.(?:{algorithms}){arguments}", advice)
     assert calls
     assert {of_text(call) for call in calls} <= measured
 
@@ -147,22 +161,6 @@ def test_the_guide_names_the_measured_costs():
             assert f"| {' | '.join(cells)} |" in table
 
 
-def seconds_of_the_race(link):
-    column = {"distant": 1, "narrow": 4, "fast": 7}[link]
-    rows = measured_rows("race/headline")
-    return {row[0]: mean_of(row[column]) for row in rows if row[column]}
-
-
-@pytest.mark.quick
-@pytest.mark.parametrize("link", ["distant", "narrow"])
-def test_the_guide_names_who_was_sooner(link):
-    assert marked("who-was-sooner")
-    seconds = seconds_of_the_race(link)
-    assert seconds["send_less"] < seconds["sites"] < 1.2 * seconds["send_less"]
-    assert 3 * seconds["sites"] < seconds["DDP"]
-    assert seconds["one machine"] < 1.2 * seconds["DDP"]
-
-
 def test_the_planner_has_the_measured_worth_of_send_less():
     """Its shares are medians of the language tasks, by their numbers of exchanges."""
     rows = {row[0]: row for row in measured_rows("quality/quality")}
@@ -182,40 +180,37 @@ def test_the_planner_has_the_measured_worth_of_send_less():
     assert worth.MOST_WORTH_OF_EIGHT[30] == worth.MOST_WORTH_OF_EIGHT[200] == mean
 
 
-def test_the_readme_has_the_table_of_the_race():
-    rows = measured_rows("race/headline")
-    assert len(rows) == len(ENTRANTS)
-    for _, *cells in rows:
-        assert f" | {' | '.join(cells)} |" in page("README.md")
-    speedups = [
-        f"{seconds[other] / seconds['send_less']:.1f}"
-        for seconds in map(seconds_of_the_race, ("distant", "narrow"))
-        for other in ("one machine", min(RIVALS, key=seconds.get))
-    ]
+def test_the_pages_have_the_stored_heats_of_the_race():
+    outcomes, speedups = results.near_target(), []
+    rows = results.table(outcomes, MAIN).rows
+    assert measured_rows("race/headline") == [*map(list, rows)]
+    for link in SLOW_LINKS:
+        best = results.best_seconds(outcomes, link)
+        seconds = {ENTRANTS[name].program: x for name, x in best.items()}
+        rival = min(x for program, x in seconds.items() if program not in results.OURS)
+        speedups += [f"{x / seconds['send_less']:.1f}" for x in (rival, seconds[ALONE])]
     assert re.findall(r"\d\.\d", marked("headline")) == speedups
 
 
-def test_the_readme_opens_with_the_calls_of_the_race():
-    pattern = r"schedule\(rate=(.*?), steps=(\d+)\), weight_decay=(.*?)\)"
-    shown = [tuple(map(eval, x)) for x in re.findall(pattern, page("README.md"))]
-    alone, job = (ENTRANTS[x].settings_for("distant") for x in (ALONE, "send_less"))
-    assert shown == [(x["rate"], x["steps"], x["decay"]) for x in (alone, job)]
-    options = 'ratio={ratio}, num_steps={steps}, outer="{outer}"'.format(**job)
-    assert f"dj.send_less(adamw, {options})" in page("README.md")
+def test_the_results_have_the_measured_worth_of_each_rule():
+    runs = {(task, method): rest for task, method, *rest in measured_rows("flat/worth")}
+    for line in marked("worth-of-rules").splitlines()[2:]:
+        task, _, *shown = (cell.strip() for cell in line.split("|")[1:-1])
+        default = min(runs[task, "streaming"], runs[task, "streaming, rate of eight"])
+        found = runs[task, "flat"], default, runs.get((task, "flat, whole decay"), [""])
+        assert shown == [x[-1] for x in found]
 
 
-def test_the_help_opens_with_the_call_of_the_race():
-    job = ENTRANTS["send_less"].settings_for("distant")
-    pattern = r"schedule\((.*?), 0.0, (\d+)\).*?weight_decay=(.*?)\)"
-    (shown,) = re.findall(pattern, dj.__doc__, re.S)
-    assert tuple(map(eval, shown)) == (job["rate"], job["steps"], job["decay"])
-    options = 'ratio={ratio}, num_steps={steps}, outer="{outer}"'.format(**job)
-    assert f"dj.send_less(adamw, {options})" in dj.__doc__
-
-
-def test_the_help_has_the_seconds_of_the_race():
-    bars = re.findall(r"^    (\S.*?) +#+ (\d+)$", dj.__doc__, re.M)
-    assert {name: int(x) for name, x in bars} == seconds_of_the_race("distant")
+@pytest.mark.slow
+@pytest.mark.parametrize("link", SLOW_LINKS)
+def test_the_planner_advises_the_call_of_the_race_and_counts_its_overlap(link):
+    params = jax.ShapeDtypeStruct((1684, 64), "float32")
+    network = dj.planning.Network(CONDITIONS[link].mbit * 1e6 / 8, 0.001, 8)
+    plan = dj.planning.plan(params, network, compute=0.1, num_steps=800)
+    assert of_text(plan.streaming_call) == call_of_the_race(link)
+    assert plan.streaming_call in str(plan)
+    _, steps, seconds = plan.streaming_to_loss
+    assert seconds == pytest.approx(0.1 * steps)
 
 
 def test_the_examples_of_diagnostics_have_the_measured_costs():

@@ -6,7 +6,6 @@ import jax
 import numpy as np
 import optax
 import pytest
-from flax import nnx
 
 import decentral_jax as dj
 from tests.support.pages import PAGES, marked, own_text
@@ -43,22 +42,11 @@ def test_programs_on_pages_run(page, standard_promotion, capsys, warnings):
 
 @pytest.mark.slow
 def test_readme_example_runs_as_printed(capsys, standard_promotion):
-    """The program prints what its comment says, and sends the bytes in the text."""
-    (program,) = programs("README.md")
-    names = {}
-    exec(program, names)
-    # Two-bit messages amplify rounding, so the second digit depends on the devices.
+    program, for_slow_networks = programs("README.md")
+    exec(program + for_slow_networks, {})
     promised = float(program.rpartition("  # about ")[2])
-    printed = float(capsys.readouterr().out.removeprefix("mean loss "))
-    assert printed == pytest.approx(promised, abs=0.025)
-    params = jax.tree.map(lambda x: x[0], nnx.state(names["model"], nnx.Param))
-    sizes = names["workers"].sizes
-    sent, usual = (
-        dj.communication_costs(tx, params, axis_sizes=sizes).bytes_per_step
-        for tx in (names["tx"], dj.all_reduce_sgd(optax.adam(3e-3)))
-    )
-    numbers = re.findall(r"\d[\d,]*", marked("readme-bytes"))
-    assert numbers == [f"{sent:,.0f}", f"{usual / sent:.0f}"]
+    printed = float(capsys.readouterr().out.split()[-1])
+    assert printed == pytest.approx(promised, abs=0.02)
     # `detached_sgd` is another name for two of the others.
     count = re.search(r"\d+", marked("readme-algorithms"))[0]
     assert int(count) == len(dj.algorithms.__all__) - 1
@@ -119,5 +107,15 @@ def test_two_set_up_commands():
     text = (ROOT / "README.md").read_text()
     commands = re.findall(r"^pip install.*$", text, re.M)
     assert len(commands) == 2
-    assert commands[0].endswith("python -m experiments quick")
+    assert commands[0].endswith("python -m experiments papers")
     assert commands[1].endswith("python -m pytest")
+
+
+@pytest.mark.slow
+def test_the_guides_own_test_passes_under_each_map(standard_promotion):
+    names = {}
+    for program in programs("docs/compose.md"):
+        exec(re.sub(r"^print\(.*", "", program, flags=re.M), names)
+    test = names["test_a_step_follows_the_equation"]
+    for on_workers in test.pytestmark[0].args[1]:
+        test(on_workers)

@@ -16,6 +16,7 @@ from experiments.training import provenance
 from tests.support.pages import manual
 
 DOCS = provenance.ROOT / "docs"
+RAW = DOCS / pages.RAW
 TABLES = re.compile(r"<!-- table: (\S+)/(\S+) -->\n(.*?)<!-- end of table -->", re.S)
 
 
@@ -23,12 +24,13 @@ def test_the_pages_show_the_tables_of_all_runs():
     text = "".join(page.read_text("utf-8") for page in DOCS.rglob("*.md"))
     expected = {(name, t) for name, run in tables.RUNS.items() for t in run.tables}
     # Benchmarks write these:
-    expected |= {("race", x) for x in ("headline", "heats", "planner", "held_out")}
+    expected |= {("race", x) for x in ("headline",)}
     expected |= {("fine-tuning", "worth")}
     expected |= {("flat-fine-tuning", x) for x in ("all_reduces", "worth")}
     expected.add(("flat-fragments", "losses"))
     found = [(name, table) for name, table, _ in TABLES.findall(text)]
-    assert sorted(found) == sorted(expected)
+    raw = [(x.parent.name, x.stem) for x in RAW.glob("*/*.csv")]
+    assert sorted(found + raw) == sorted(expected)
     assert len(found) == text.count("<!-- table: ")
     for name, run in tables.RUNS.items():
         assert tables.shown(name, DOCS), name
@@ -145,6 +147,21 @@ def test_a_table_without_its_origin_is_refused(tmp_path, missing):
 
 
 def test_each_stamp_in_the_manual_names_a_commit():
-    stamps = re.findall(r"<small>Hardware: .*", manual())
+    text = manual() + "".join(x.read_text("utf-8") for x in RAW.glob("*/*.csv"))
+    stamps = re.findall(r"Hardware: .*", text)
     assert len(stamps) > 20
     assert [x for x in stamps if not re.search(r"ommit:? [0-9a-f]{7}", x)] == []
+
+
+def test_a_raw_table_is_written_to_its_file(tmp_path):
+    (docs := tmp_path / "docs").mkdir()
+    (docs / pages.RAW / "run").mkdir(parents=True)
+    (docs / pages.RAW / "run/losses.csv").touch()
+    (result := tmp_path / "result.md").write_text(
+        "Losses:\n\n| a | b |\n| --- | --- |\n| x, y | +1 ± 2% |\n\n"
+        "<!--\ncommit: 1a2b3c4\npackages: jax 1\ndevice: 1 x cpu, 4 cores\n-->\n",
+        "utf-8",
+    )
+    pages.write_table(docs, "run/losses", result, "run it")
+    assert pages.rows_of(docs, "run/losses") == [["x, y", "+1 ± 2%"]]
+    assert "\n# `run it`\n# Hardware: 4 cores." in pages.shown_table(docs, "run/losses")

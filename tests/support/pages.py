@@ -3,7 +3,7 @@
 import functools
 import re
 
-from experiments.pages import shown_table
+from experiments.pages import rows_of
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
@@ -28,10 +28,8 @@ def manual():
 
 
 def measured_rows(name):
-    """Returns the cells of a generated table on any page, without its head."""
-    lines = [x for x in shown_table(DOCS, name).splitlines() if x[:1] == "|"]
-    assert lines, f"no page has the table {name}"
-    return [[cell.strip(" †") for cell in x.split("|")[1:-1]] for x in lines[2:]]
+    """Returns the cells of a generated table, without its head."""
+    return [[cell.strip(" †") for cell in row] for row in rows_of(DOCS, name)]
 
 
 def marked(name):
