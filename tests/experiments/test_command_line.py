@@ -232,7 +232,7 @@ def test_lists_the_algorithms(monkeypatch, capsys):
     ("word", "hint"), [("comapre", r" Did you mean 'compare'\?"), ("xyz", "")]
 )
 def test_misspelled_commands(fails, word, hint):
-    fails(f"^error: command='{word}' is unknown.{hint} Pass one of 'quick'", word)
+    fails(f"^error: command='{word}' is unknown.{hint} Pass one of 'papers'", word)
 
 
 def test_misspelled_options_are_looked_up_in_their_command(capsys):
