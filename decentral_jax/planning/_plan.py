@@ -59,7 +59,7 @@ FLAT = (
     "learning rate of one machine, and its weight decay divided by the workers."
 )
 STREAMING = (
-    "Its best job sends during the steps, and needs {seconds} seconds. Give it\n"
+    "A job that also sends during its steps needs {seconds} seconds. Give it\n"
     "one machine's tuned optimizer, with sqrt(workers) times the learning rate:\n"
     "{call}"
 )
@@ -196,11 +196,11 @@ class Plan(Sequence[PlannedStep]):
         lines += filter(None, (self.doubt, self.note))
         if self.flat_to_loss:
             lines.append(FLAT)
+        if self.flat_call:
+            lines.append(f"With it, the best job is {self.flat_call}")
         if self.streaming_to_loss:
             seconds = _to_loss.number(self.streaming_to_loss.seconds)
             lines.append(STREAMING.format(seconds=seconds, call=self.streaming_call))
-        elif self.flat_call:
-            lines.append(f"With it, the best job is {self.flat_call}")
         if self.soonest in INSTEAD:
             lines.append(INSTEAD[self.soonest])
         if self.call:

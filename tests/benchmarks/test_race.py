@@ -106,7 +106,7 @@ def test_schedules_end_with_an_exchange(name):
             assert settings["steps"] % unit == 0
 
 
-@pytest.mark.parametrize(("rate", "decay"), [(0.0068, 0.012), (0.002, 0.075)])
+@pytest.mark.parametrize(("rate", "decay"), [(0.0067, 0.012), (0.002, 0.075)])
 def test_five_trials_choose_the_settings(rate, decay, tmp_path, monkeypatch):
     def loss(*tried):
         distance = np.abs(np.log(np.divide(tried[:2], (rate, decay)))).sum()
