@@ -73,10 +73,17 @@ def _read_grain(data: Any, numbers: np.ndarray) -> PyTree:
             return _read(data, number)
         return _read(data, number % len(data))
 
-    with concurrent.futures.ThreadPoolExecutor(GRAIN_THREADS) as threads:
-        groups = np.array_split(numbers, min(len(numbers), GRAIN_THREADS))
-        read = threads.map(lambda group: [*map(example, group.tolist())], groups)
-        return _stacked([x for group in read for x in group])
+    def examples(group: np.ndarray) -> list[Any]:
+        return [example(number) for number in group.tolist()]
+
+    groups = np.array_split(numbers, min(len(numbers), GRAIN_THREADS))
+    # A source may refuse other threads, as SQLite does. Lasting errors recur below.
+    with (
+        contextlib.suppress(Exception),
+        concurrent.futures.ThreadPoolExecutor(GRAIN_THREADS) as threads,
+    ):
+        return _stacked([x for read in threads.map(examples, groups) for x in read])
+    return _stacked(examples(numbers))
 
 
 def _read(data: Any, index: int) -> Any:

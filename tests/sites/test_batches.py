@@ -1,9 +1,11 @@
 """`Site.batches`: every example once, and a run that ends with its data."""
 
 import collections
+import contextlib
 import functools
 import itertools
 import json
+import sqlite3
 import subprocess
 import sys
 import threading
@@ -311,6 +313,19 @@ def test_a_dataset_of_grain_is_read_in_threads_during_the_step(tmp_path):
         site.sync(site.params)
         assert {*next(batches)} == {*read[2:4]}
         assert len({*read}) == len(read)
+
+
+@pytest.mark.slow
+def test_a_dataset_of_grain_that_refuses_threads_is_read_in_the_loop(tmp_path):
+    grain = pytest.importorskip("grain")
+    database = sqlite3.connect(":memory:")
+
+    def look_up(index):
+        return database.execute("select ?", [index]).fetchone()[0]
+
+    data = grain.MapDataset.range(8).map(look_up)
+    with contextlib.closing(database), Site(ZEROS, tmp_path) as site:
+        assert sorted(read_some(site, data, 2, None, epochs=1)) == [*range(8)]
 
 
 @pytest.mark.slow
