@@ -54,16 +54,20 @@ def has_unfollowed_model(opt_state: PyTree) -> bool:
 def with_model(opt_state: PyTree, params: PyTree) -> PyTree:
     """Returns a state in which a schedule-free optimizer goes on from `params`."""
     model = dict(zip(_paths(params), jax.tree.leaves(params), strict=True))
+    paths = _paths(opt_state)
+    # Such an optimizer holds its model as "z", beside "weight_sum".
+    roots = [(*path[:-1], "z") for path in paths if path[-1] == "weight_sum"]
 
     def replaced(path: Path, old: Any) -> Any:
-        if "z" not in path:
+        root = next((x for x in roots if path[: len(x)] == x), None)
+        if root is None:
             return old
-        new = model.get(path[path.index("z") + 1 :] or ("",), old)
+        new = model.get(path[len(root) :] or ("",), old)
         # The step donates both arrays.
         return jax.device_put(new.astype(old.dtype), sharding_of(old), may_alias=False)
 
     leaves, structure = jax.tree.flatten(opt_state)
-    return structure.unflatten(map(replaced, _paths(opt_state), leaves))
+    return structure.unflatten(map(replaced, paths, leaves))
 
 
 def _paths(opt_state: PyTree) -> tuple[Path, ...]:

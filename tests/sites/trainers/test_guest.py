@@ -15,7 +15,7 @@ from flax import nnx
 
 import decentral_jax as dj
 from decentral_jax.sites import _mistakes
-from decentral_jax.sites._schedules import with_schedules_at
+from decentral_jax.sites._schedules import with_model, with_schedules_at
 from decentral_jax.sites.trainers import Guest, _maxtext, _stored
 from tests.support.pages import marked
 from tests.support.paths import ROOT
@@ -288,3 +288,9 @@ def test_a_late_schedule_free_optimizer_starts_from_the_common_model(
     with Guest(tmp_path, num_steps=5, **OPTIONS) as guest:
         state = guest.before_step(State(params, tx.init(params), jnp.int32(0), None))
     assert jax.tree.leaves(state.opt_state.z) == [1]
+
+
+def test_a_layer_named_z_keeps_its_moments():
+    params = {"kernel": jnp.ones(1), "z": {"kernel": jnp.ones(1)}}
+    state = with_model(optax.adam(0.1).init(params), params)
+    assert not any(jax.tree.leaves(state))
