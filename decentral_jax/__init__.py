@@ -23,7 +23,9 @@ The algorithms of five papers:
 On a slow network, take the optimizer that you have tuned on one machine, and multiply
 its learning rate by the square root of the number of workers:
 
->>> schedule = optax.warmup_cosine_decay_schedule(0.0, 0.003 * 8**0.5, 50, 1000)
+>>> rate = 0.003 * 8**0.5
+>>> phases = [optax.linear_schedule(0, rate, 50), optax.linear_schedule(rate, 0, 950)]
+>>> schedule = optax.join_schedules(phases, [50])
 >>> adamw = optax.adamw(schedule, weight_decay=0.03)
 >>> tx = dj.send_less(adamw, ratio=90, num_steps=1000, outer="flat", streaming=True)
 
