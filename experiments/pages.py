@@ -2,7 +2,7 @@
 
 Each table is between two comments, on exactly one page:
 
-    <!-- table: faults/summary -->
+    <!-- table: race/headline -->
     <!-- end of table -->
 
 Or else it is a raw table, which the pages only link: the CSV file with its name in the
@@ -52,7 +52,7 @@ def write_table(docs: Path, name: str, file: Path, command: str) -> None:
 
     Args:
       docs: Folder of the documentation.
-      name: Name in the comment above the table, such as "faults/summary".
+      name: Name in the comment above the table, such as "race/headline".
       file: The file that `report.Output.table` has written.
       command: The command to show, which has placeholders for paths.
 

@@ -7,9 +7,9 @@ from benchmarks.race.entrants import ALONE, ENTRANTS
 from benchmarks.race.task import MACHINES, MAIN
 
 
-def for_job(alone: dict[str, Any], workers: int = MACHINES) -> dict[str, Any]:
+def for_job(alone: dict[str, Any]) -> dict[str, Any]:
     """Returns the learning rate and the weight decay, given those of one machine."""
-    return {"rate": alone["rate"] * workers**0.5, "decay": alone["decay"]}
+    return {"rate": alone["rate"] * MACHINES**0.5, "decay": alone["decay"]}
 
 
 def settings_of(task: str, condition: str, name: str) -> dict[str, Any]:

@@ -452,10 +452,8 @@ def _in_fragments(
     all_reduce: PlannedStep,
 ) -> tuple[TimeToLoss, str] | None:
     """Predicts the flat rule in fragments, with its call, if it suits the run."""
-    sending = (
-        all_reduce.bytes_sent
-        / network.bandwidth[~np.eye(race.workers, dtype=bool)].min()
-    )
+    slowest_link = network.bandwidth[~np.eye(race.workers, dtype=bool)].min()
+    sending = all_reduce.bytes_sent / slowest_link
     lower, higher = _ratios.STREAMING_RATIOS
     ratio = lower if _ratios.STREAMING_MARGIN * sending <= lower * compute else higher
     call = functools.partial(call_of, ratio, is_flat=True, streaming=True)
@@ -464,10 +462,9 @@ def _in_fragments(
             name = f"send_less in fragments, ratio {ratio}"
             seconds = step(name, construct(call(None), 0.1), overlap=compute).seconds
             # The worth is the same at all ratios up to 200, given the exchanges.
-            for row in race.with_flat_rule(
-                [race.send_less(name, seconds, 200, turns[0])]
-            ):
-                return row, call(race.steps_of(row))
+            job = race.send_less(name, seconds, 200, turns[0])
+            if rows := race.with_flat_rule([job]):
+                return rows[0], call(race.steps_of(rows[0]))
     return None
 
 

@@ -1,6 +1,5 @@
 """Prints a run: what it has kept, its sites, and its rounds."""
 
-import contextlib
 import itertools
 import math
 import time
@@ -68,9 +67,8 @@ def _about_data(count: int) -> Steps[list[str]]:
     if not (claim := (yield from latest_claim())):
         return []
     division = claim.division
-    with contextlib.suppress(ValueError):  # The rounds below say that it is damaged.
-        if count and (record := (yield from _history.read_record(count - 1))):
-            division = division.settled(progress_in(record))
+    if count and (record := (yield from _history.intact_record(count - 1))):
+        division = division.settled(progress_in(record))
     length, _, epochs = division.passes
     examples = division.held
     passes = f"{examples / length:.3g}{f' of {epochs}' * bool(epochs)} passes"

@@ -24,7 +24,7 @@ def test_the_pages_show_the_tables_of_all_runs():
     text = "".join(page.read_text("utf-8") for page in DOCS.rglob("*.md"))
     expected = {(name, t) for name, run in tables.RUNS.items() for t in run.tables}
     # Benchmarks write these:
-    expected |= {("race", x) for x in ("headline",)}
+    expected |= {("race", "headline")}
     expected |= {("fine-tuning", "worth")}
     expected |= {("flat-fine-tuning", x) for x in ("all_reduces", "worth")}
     expected.add(("flat-fragments", "losses"))

@@ -14,10 +14,11 @@ from decentral_jax._core.wording import printable
 from decentral_jax.sites import _files as files
 from decentral_jax.sites._protocol import _division, _history
 from decentral_jax.sites._protocol._division import Division, Passes, Progress, Share
+from decentral_jax.sites._protocol._ledger import Ledger
 from decentral_jax.sites._protocol._pace import Usual
 from decentral_jax.sites._protocol._requests import Get, Sleep, Steps
 from decentral_jax.sites._protocol._spans import Spans
-from decentral_jax.sites._protocol._stock import Ledger, Stock
+from decentral_jax.sites._protocol._stock import Stock
 from decentral_jax.sites._protocol._streaming_member import StreamingMember
 from decentral_jax.sites._protocol._transfers import decide
 from decentral_jax.sites._protocol._troubles import Troubles
@@ -51,6 +52,12 @@ class Claim(NamedTuple):
     division: Division
 
 
+def read_division(number: int) -> Steps[Division | None]:
+    """Returns the content of a claim, or None if it is missing or damaged."""
+    content = yield Get(files.claim_key(number), files.MAX_SEAL_BYTES)
+    return _division.decode(content or b"")
+
+
 def latest_claim(known: Claim | None = None) -> Steps[Claim | None]:
     """Returns the last claim of a run, or `known` if there is none after it."""
     if known is None:
@@ -59,10 +66,9 @@ def latest_claim(known: Claim | None = None) -> Steps[Claim | None]:
         start = known.number + 1
         end = yield from _history.first_missing(files.claim_key, start)
     for number in range(end - 1, start - 1, -1)[:MOST_DAMAGED]:
-        key = files.claim_key(number)
-        content = yield Get(key, files.MAX_SEAL_BYTES)
-        if division := _division.decode(content or b""):
+        if division := (yield from read_division(number)):
             return Claim(end - 1, division)
+        key = files.claim_key(number)
         logger.warning("%s of the run is damaged, so some batches may repeat", key)
     if known is None and end:
         raise ValueError(

@@ -1,14 +1,13 @@
 """Where a model of a run is in its data, so that a fork can go on from there."""
 
-from collections.abc import Callable
 from typing import Any
 
 from decentral_jax.sites import _files as files
 from decentral_jax.sites._protocol import _division, _history
-from decentral_jax.sites._protocol._claims import check_same
+from decentral_jax.sites._protocol._claims import check_same, read_division
 from decentral_jax.sites._protocol._division import Division, Passes
 from decentral_jax.sites._protocol._manifest import parse_manifest
-from decentral_jax.sites._protocol._requests import Get, Steps
+from decentral_jax.sites._protocol._requests import Steps
 
 RECENT_ROUNDS = 16  # whose records tell what the model has got since a claim
 
@@ -36,21 +35,21 @@ def position_after(manifest: bytes, rounds: int) -> Steps[dict[str, Any]]:
     all_rounds = yield from _history.count_rounds()
 
     def is_earlier(number: int) -> Steps[bool]:
-        if (division := (yield from _read_claim(number))) is None:
+        if (division := (yield from read_division(number))) is None:
             return False
         return (all_rounds if division.rounds is None else division.rounds) <= rounds
 
-    count = yield from _count_while(is_earlier, claims)
+    count = yield from _history.first_false(is_earlier, 0, claims)
     if not count and (inherited := _inherited(manifest)):
         return inherited
-    if not (count and (division := (yield from _read_claim(count - 1)))):
+    if not (count and (division := (yield from read_division(count - 1)))):
         raise ValueError(
             "the run does not tell which examples this model holds, because it had not "
             "used site.batches by then, or only with version 0.4.0: leave out "
             "continue_data, or stop the run and fork its present model."
         )
     for number in range(rounds)[-RECENT_ROUNDS:]:
-        if record := (yield from _read_record(number)):
+        if record := (yield from _history.intact_record(number)):
             division = division.settled(_division.progress_in(record))
     return _division.to_fields(division) | {"seed": seed_of(manifest)}
 
@@ -59,37 +58,13 @@ def rounds_before(step: int) -> Steps[int]:
     """Returns the rounds that a model has at least, if a site kept it at a step."""
 
     def is_earlier(number: int) -> Steps[bool]:
-        record = yield from _read_record(number)
+        record = yield from _history.intact_record(number)
         return record is not None and record.step < step
 
-    count = yield from _count_while(is_earlier, (yield from _history.count_rounds()))
+    all_rounds = yield from _history.count_rounds()
+    count = yield from _history.first_false(is_earlier, 0, all_rounds)
     return max(count - 1, 0)  # The last of them may have been under way.
 
 
 def _inherited(manifest: bytes) -> dict[str, Any]:
     return parse_manifest(manifest).get("origin", {}).get("data", {})
-
-
-def _read_claim(number: int) -> Steps[Division | None]:
-    content = yield Get(files.claim_key(number), files.MAX_SEAL_BYTES)
-    return _division.decode(content or b"")
-
-
-def _read_record(number: int) -> Steps[files.Record | None]:
-    """Returns None for a damaged record, which may be the reason for the fork."""
-    try:
-        return (yield from _history.read_record(number))
-    except ValueError:
-        return None
-
-
-def _count_while(holds: Callable[[int], Steps[bool]], stop: int) -> Steps[int]:
-    """Finds by bisection for how many first numbers below `stop` a condition holds."""
-    start = 0
-    while start < stop:
-        middle = (start + stop) // 2
-        if (yield from holds(middle)):
-            start = middle + 1
-        else:
-            stop = middle
-    return start

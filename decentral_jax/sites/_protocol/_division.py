@@ -81,10 +81,15 @@ class Division(NamedTuple):
     rounds: int | None = None  # after which the model holds what this says, if known
 
     @property
+    def outstanding(self) -> Spans:
+        """The places that have been handed out, and are not done."""
+        shared = [span for share in self.shares.values() for span in share.places]
+        return self.returned + shared
+
+    @property
     def done(self) -> int:
         """The number of examples that nobody needs to read any more."""
-        shared = [span for share in self.shares.values() for span in share.places]
-        return self._count([range(self.fresh)]) - self._count(self.returned + shared)
+        return self._count([range(self.fresh)]) - self._count(self.outstanding)
 
     @property
     def held(self) -> int:
@@ -146,10 +151,9 @@ class Division(NamedTuple):
     def continued(self, passes: Passes, first_step: int) -> "Division":
         """Returns the first division of a fork, which may have other passes."""
         end = min(self.passes.places, passes.places)
-        shared = [span for share in self.shares.values() for span in share.places]
         fresh = int(min(self.fresh, end))
         division = Division(passes, first_step, fresh, [], {}, self.skipped)
-        division = division._returning(below(self.returned + shared, end))
+        division = division._returning(below(self.outstanding, end))
         return division._replace(inherited=division.done)
 
     def _count(self, places: Spans) -> int:
@@ -179,7 +183,7 @@ def to_fields(division: Division) -> dict[str, Any]:
     """
     passes, _, fresh, returned, shares, *_ = division
     size = passes.batch_size
-    spans = [range(fresh), *returned, *(x for y in shares.values() for x in y.places)]
+    spans = [range(fresh), *division.outstanding]
     is_uniform = all(share.batch_size == size for share in shares.values())
     is_uniform &= not any(span.start % size or span.stop % size for span in spans)
     unit = size if is_uniform else 1

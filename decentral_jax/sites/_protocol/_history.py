@@ -58,13 +58,23 @@ def first_missing(key_of: KeyOf, start: int) -> Steps[int]:
     while (yield Exists(key_of(start + distance))):
         start += distance + 1
         distance = 2 * distance + 1
-    while distance > 0:
-        half = distance // 2
-        if (yield Exists(key_of(start + half))):
-            start += half + 1
-            distance -= half + 1
+
+    def exists(number: int) -> Steps[bool]:
+        return (yield Exists(key_of(number)))
+
+    return (yield from first_false(exists, start, start + distance))
+
+
+def first_false(
+    holds: Callable[[int], Steps[bool]], start: int, stop: int
+) -> Steps[int]:
+    """Finds by bisection where a condition stops holding, at `stop` at the latest."""
+    while start < stop:
+        middle = (start + stop) // 2
+        if (yield from holds(middle)):
+            start = middle + 1
         else:
-            distance = half
+            stop = middle
     return start
 
 
@@ -72,6 +82,14 @@ def read_record(number: int) -> Steps[Record | None]:
     """Returns None if a record is missing, and raises a `ValueError` if damaged."""
     content = yield Get(files.record_key(number), files.MAX_JSON_BYTES)
     return None if content is None else files.decode_record(content, number)
+
+
+def intact_record(number: int) -> Steps[Record | None]:
+    """Returns None if a record is missing or damaged."""
+    try:
+        return (yield from read_record(number))
+    except ValueError:
+        return None
 
 
 def kept_rounds() -> Steps[list[range]]:
@@ -96,10 +114,7 @@ def describe_kept(settings: dict[str, Any]) -> Steps[str]:
     def with_step(number: int) -> Steps[str]:
         if not number:
             return f"0 (step {first_step_of(settings)})"
-        try:
-            record = yield from read_record(number - 1)
-        except ValueError:
-            record = None
+        record = yield from intact_record(number - 1)
         return f"{number} (step {record.step})" if record else str(number)
 
     def of_span(span: range) -> Steps[str]:

@@ -12,13 +12,12 @@ from typing import NamedTuple, Protocol
 
 from decentral_jax.sites import _files as files
 from decentral_jax.sites._files import Change, Record
-from decentral_jax.sites._protocol import _outliers, _snapshots
+from decentral_jax.sites._protocol import _history, _outliers, _snapshots
 from decentral_jax.sites._protocol._history import count_rounds
 from decentral_jax.sites._protocol._log import FIRST_PAUSE, Follower, Model
 from decentral_jax.sites._protocol._requests import (
     Compute,
     Create,
-    Get,
     List,
     Sleep,
     Steps,
@@ -102,12 +101,8 @@ class Member(Follower):
         numbers = range(number - count, -1, -count)[: _outliers.RECENT_ROUNDS]
 
         def read(earlier: int) -> Steps[None]:
-            content = yield Get(files.record_key(earlier), files.MAX_JSON_BYTES)
-            try:
-                changes = files.decode_record(content or b"", earlier).changes
-            except ValueError:
-                changes = {}
-            self._listed[earlier] = [*changes.values()]
+            record = yield from _history.intact_record(earlier)
+            self._listed[earlier] = [*record.changes.values()] if record else []
 
         if unread := [read(x) for x in numbers if x not in self._listed]:
             yield Together(unread)

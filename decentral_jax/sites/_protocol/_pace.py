@@ -333,4 +333,5 @@ class Pace:
         numbers += delay, agreement, busy, up, down
         # Four digits keep the records short.
         rounded = [float(f"{x:.4g}") for x in numbers]
+        # The time stays a float, so that a record can rebuild a change's exact bytes.
         return Report(float(self.is_prompt), *rounded)._replace(time=round(time, 0))

@@ -92,7 +92,8 @@ def _complete(
 
     keys = [files.site_key(number, x.site, "change") for x in changes.values()]
     if is_merged:
-        del keys[1:]  # which vouches for the parts; see `Follower._are_original`
+        # One change vouches for the merged parts; see `Follower._are_original`.
+        keys = keys[:1]
     else:
         past.files.update(_rebuilt_changes(past, number, record, fragment))
     lacking = {key: max_change_bytes(fragment) for key in keys if key not in past.files}

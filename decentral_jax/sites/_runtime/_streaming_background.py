@@ -18,6 +18,7 @@ from decentral_jax.sites._files import Change, Record
 from decentral_jax.sites._protocol._claims import Claims
 from decentral_jax.sites._protocol._data_position import first_division, seed_of
 from decentral_jax.sites._protocol._division import Passes
+from decentral_jax.sites._protocol._ledger import Ledger
 from decentral_jax.sites._protocol._manifest import FORK
 from decentral_jax.sites._protocol._member import Timing
 from decentral_jax.sites._protocol._pace import (
@@ -29,7 +30,7 @@ from decentral_jax.sites._protocol._pace import (
 from decentral_jax.sites._protocol._pace_notices import share_pace
 from decentral_jax.sites._protocol._requests import Compute, Sleep, Steps, Together
 from decentral_jax.sites._protocol._spikes import Spikes
-from decentral_jax.sites._protocol._stock import Ledger, Stock
+from decentral_jax.sites._protocol._stock import Stock
 from decentral_jax.sites._protocol._streaming_member import StreamingMember
 from decentral_jax.sites._protocol._streaming_pacing import News
 from decentral_jax.sites._runtime._background import Background

@@ -7,7 +7,7 @@ from typing import Any
 from decentral_jax._core.numbers import PyTree
 from decentral_jax.sites._files import MAX_UNTRAINED_BYTES
 from decentral_jax.sites._models import manifest_of
-from decentral_jax.sites._protocol._history import read_record
+from decentral_jax.sites._protocol._history import intact_record
 from decentral_jax.sites._runtime._leaves import hosts_of
 from decentral_jax.sites._runtime._reader import Reader
 
@@ -61,10 +61,8 @@ def lowest_metrics(store: Any, params: PyTree, rounds: int) -> dict[str, float]:
         lowest: dict[str, float] = {}
         with contextlib.closing(Reader(store)) as reader:
             for number in reversed(range(rounds)[-RECENT_ROUNDS:]):
-                try:
-                    record = reader.run(read_record(number))
-                except ValueError:  # damaged, which the site reports if it matters
-                    continue
+                # The site reports a damaged record if it matters.
+                record = reader.run(intact_record(number))
                 for change in record.changes.values() if record else ():
                     for name, value in change.metrics.items():
                         lowest[name] = min(value, lowest.get(name, value))
