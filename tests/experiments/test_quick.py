@@ -1,6 +1,7 @@
 """The first command of a new user: what it computes, says, and refuses."""
 
 import contextlib
+import re
 import types
 
 import numpy as np
@@ -126,7 +127,8 @@ def test_new_users_see_it_first(capsys):
         commands.parse([])
     assert not stop.value.code
     _, _, listed = capsys.readouterr().out.partition("subcommands")
-    assert listed.index("quick") < listed.index("algorithms")
+    names = re.findall(r"^\W{1,8}([a-z-]+)  ", listed, re.MULTILINE)
+    assert names[:3] == ["papers", "quick", "algorithms"]
 
 
 @pytest.mark.parametrize(
