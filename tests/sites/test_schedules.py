@@ -15,7 +15,6 @@ from tests.support.sites.streaming import StreamingWorld
 LINK = 1 / 16  # seconds per byte, with which a part takes half a second
 STEPS = 12
 KINDS = "hung", "distant", "slow step", "diverging"
-OVERDUE_SEED = 3497
 
 
 @pytest.fixture(autouse=True)
@@ -92,18 +91,11 @@ def test_one_history_whatever_fails():
 @pytest.mark.parametrize("part", range(40))
 @pytest.mark.sample(2, rotates=True)
 def test_ten_thousand_schedules(part):
-    seeds = range(250 * part, 250 * (part + 1))
-    check_schedules(seed for seed in seeds if seed != OVERDUE_SEED)
+    check_schedules(range(250 * part, 250 * (part + 1)))
 
 
-@pytest.mark.slow
-@pytest.mark.xfail(
-    reason="after stalls and crashes, its last rounds take minutes each",
-    raises=AssertionError,
-    strict=True,
-)
-def test_the_remaining_schedule():
-    check_schedule(OVERDUE_SEED)
+def test_a_stall_in_the_first_round_does_not_become_the_pace():
+    check_schedule(3497)
 
 
 @pytest.mark.parametrize("seed", range(4))

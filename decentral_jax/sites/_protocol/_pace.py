@@ -19,6 +19,9 @@ SLOWER = 1.5
 LONGER = 0.25
 # Seconds that a site waits for another one, beyond twice the usual time.
 SLACK = 2.0
+# A first measurement may hold a stall of any length. Without this limit, all sites
+# would wait that long for a dead one, and then take their wait for the usual time.
+LONGEST_FIRST = 20.0
 # A site that asks for longer rounds adds this margin, so that it can catch up.
 MARGIN = 1.25
 # For a slow link, the others make their rounds at most this many times as long.
@@ -55,6 +58,11 @@ class Usual:
     def is_robust(self) -> bool:
         """Whether it has so many measurements that two outliers do not matter."""
         return len(self._values) == self._values.maxlen
+
+    @property
+    def trusted(self) -> float:
+        """The value, but at most `LONGEST_FIRST` until a second measurement agrees."""
+        return self.value if len(self._values) > 1 else min(self.value, LONGEST_FIRST)
 
     def add(self, value: float) -> None:
         self._values.append(value)
@@ -174,7 +182,7 @@ class Pace:
 
     @property
     def _seconds(self) -> float:
-        return self.step.value + self.upload.value + self._listed_follow.value
+        return self.step.trusted + self.upload.trusted + self._listed_follow.trusted
 
     @property
     def _bytes(self) -> list[float]:
