@@ -51,9 +51,10 @@ LATENCY_DOUBT = (
     "libraries such as Gloo need a round trip per message: use dj.planning.measure."
 )
 INSTEAD = {
-    _to_loss.ALONE: "Train on one machine. For all workers, the best call is:",
-    _to_loss.SITES: "Train with dj.sites.Site. For one job, the best call is:",
+    _to_loss.ALONE: "Train on one machine.",
+    _to_loss.SITES: "Train with dj.sites.Site.",
 }
+DEFAULT_RULE = "If you keep the all-reduce's optimizer, the best call for one job is:"
 FLAT = (
     'The flat rule is outer="flat", in dj.send_less or dj.sites.Site. It needs the\n'
     "learning rate of one machine, and its weight decay divided by the workers."
@@ -204,7 +205,7 @@ class Plan(Sequence[PlannedStep]):
         if self.soonest in INSTEAD:
             lines.append(INSTEAD[self.soonest])
         if self.call:
-            lines.append(f"tx = {self.call}")
+            lines += [DEFAULT_RULE, f"tx = {self.call}"]
         return "\n".join(lines)
 
 
