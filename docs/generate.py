@@ -280,8 +280,19 @@ def ratios() -> str:
     return table("workers' data | measure | ratio 30 | ratio 200 | ratio 1,000", *rows)
 
 
+def slopes() -> str:
+    """Returns how iterations grow as the spectral gap shrinks, at the middle target."""
+    *measured, _bound = rows_of(DOCS, "spectral-gap/slopes")
+    rows: dict[str, list[str]] = {}
+    for _graphs, algorithm, _, slope, _ in measured:
+        rows.setdefault(algorithm, [algorithm]).append(slope)
+    head = "algorithm | longer paths | lazier paths"
+    return table(head, *map(" | ".join, rows.values()))
+
+
 TABLES = {
     "ratios": ratios,
+    "slopes": slopes,
     "averages": averages,
     "gossip": gossip,
     "local_steps": local_steps,
