@@ -16,10 +16,9 @@ import concurrent.futures
 from pathlib import Path
 
 from benchmarks.race import heat, results
-from benchmarks.race.entrants import ALONE, CONDITIONS, ENTRANTS, FINALISTS, SLOW_LINKS
+from benchmarks.race.entrants import CONDITIONS, ENTRANTS, FINALISTS, SLOW_LINKS
 from benchmarks.race.results import Case
 from benchmarks.race.search import to_target
-from benchmarks.race.task import HELD_OUT, MAIN, TASKS
 from experiments import pages, report
 from experiments.errors import UsageError
 from experiments.support import command
@@ -29,23 +28,16 @@ COMMAND = "python -m benchmarks.race --torch-python PYTHON --heats new.csv"
 
 
 def write_results(options: argparse.Namespace) -> None:
-    """Prints and writes the tables and the picture, of all stored heats."""
+    """Prints and writes the table and the picture, of all stored heats."""
     outcomes = results.near_target(options.heats)
-    tables = {
-        name: results.table(outcomes, task)
-        for name, task in (("headline", MAIN), ("held_out", HELD_OUT))
-        if any(case.task == task for case in outcomes)
-    }
     shown = f"{COMMAND} --slow-motion {options.slow_motion:g}"
     output = report.Output(options)
-    for name, table in tables.items():
-        output.table(name, table)
+    output.table("headline", results.table(outcomes))
     figure = results.figure(outcomes)
     if options.write:
         figure.savefig(options.write / "images/race.png", dpi=120)
-        for name in tables:
-            file = options.out / f"{name}.md"
-            pages.write_table(options.write, f"race/{name}", file, shown)
+        file = options.out / "headline.md"
+        pages.write_table(options.write, "race/headline", file, shown)
     output.figure("race", figure)
     output.close()
 
@@ -53,18 +45,15 @@ def write_results(options: argparse.Namespace) -> None:
 def heats_of(options: argparse.Namespace) -> list[tuple[Case, int]]:
     """Returns what to run, with its seed."""
     cases = [
-        Case(MAIN, condition, name)
+        Case(condition, name)
         for condition in options.conditions
         for name in options.only
         if getattr(ENTRANTS[name], condition) is not None
     ]
     slow = [x for x in cases if x.condition in SLOW_LINKS]
     finalists = [x for x in slow if ENTRANTS[x.name].program in FINALISTS]
-    alone = [x for x in slow if ENTRANTS[x.name].program == ALONE]
-    cases += [x._replace(task=HELD_OUT) for x in alone + finalists]
     further = [(case, seed) for seed in range(1, options.seeds) for case in finalists]
-    heats = [(case, 0) for case in cases] + further
-    return [(case, seed) for case, seed in heats if case.task in options.tasks]
+    return [(case, 0) for case in cases] + further
 
 
 def main() -> None:
@@ -73,7 +62,6 @@ def main() -> None:
     add = parser.add_argument
     add("--only", nargs="*", choices=ENTRANTS, default=[*ENTRANTS])
     add("--conditions", nargs="+", choices=CONDITIONS, default=[*CONDITIONS])
-    add("--tasks", nargs="+", choices=TASKS, default=[*TASKS])
     add("--seeds", type=int, default=SEEDS, help="of our job and torchft")
     add("--together", type=int, default=1, help="heats at once; each needs two cores")
     add("--heats", type=Path, default=results.FILE, help="CSV file to continue")

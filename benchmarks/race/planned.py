@@ -60,7 +60,7 @@ def main() -> None:
             plan = dj.planning.plan(
                 params, network, compute=STEP_SECONDS, num_steps=steps
             )
-            case = results.Case(MAIN, link, "send_less" + optimizer)
+            case = results.Case(link, "send_less" + optimizer)
             measured = results.at_target(results.near_target(), case).round()
             print(f"{link}{optimizer}: {plan.streaming_call or plan.call}")
             print(f"  predicted {plan.streaming_to_loss}, measured {measured}")

@@ -1,20 +1,51 @@
-"""The manual's recipe: from the optimizer of one machine to that of a job."""
+"""Does the manual's recipe hold on a second task, on which nobody was tuned?
 
+One machine and torchft's algorithm keep their settings and their steps from the narrow
+link. Our job gets only what the recipe derives from those of one machine. All runs are
+simulated.
+
+Needs about a quarter of a CPU hour.
+"""
+
+from pathlib import Path
 from typing import Any
 
 from benchmarks.race import trials
-from benchmarks.race.entrants import ALONE, ENTRANTS
-from benchmarks.race.task import MACHINES, MAIN
+from benchmarks.race.entrants import ALONE, FINALISTS
+from benchmarks.race.simulation import simulate
+from benchmarks.race.task import HELD_OUT, MACHINES, TASKS
+from experiments.support import command
+from experiments.support.tables import print_table
+
+SUFFIXES = {"Muon": ", Muon", "AdamW": ""}  # of the entrants' names
+STEP_SHARES = {"Muon": 1 / 4, "AdamW": 1 / 6}  # of one machine's steps
 
 
-def for_job(alone: dict[str, Any]) -> dict[str, Any]:
-    """Returns the learning rate and the weight decay, given those of one machine."""
-    return {"rate": alone["rate"] * MACHINES**0.5, "decay": alone["decay"]}
+def settings_of(program: str, optimizer: str) -> dict[str, Any]:
+    """Returns the settings of a program on the second task."""
+    settings = trials.tuned(program + SUFFIXES[optimizer], "narrow")
+    if program != "send_less":
+        return settings
+    alone = settings_of(ALONE, optimizer)
+    settings |= {"rate": alone["rate"] * MACHINES**0.5, "decay": alone["decay"]}
+    return trials.with_steps(settings, STEP_SHARES[optimizer] * alone["steps"])
 
 
-def settings_of(task: str, condition: str, name: str) -> dict[str, Any]:
-    """Returns an entrant's settings. On the second task, our job has the recipe's."""
-    settings = trials.tuned(name, condition)
-    if task != MAIN and ENTRANTS[name].program == "send_less":
-        settings |= for_job(trials.tuned(name.replace("send_less", ALONE), condition))
-    return settings
+def main() -> None:
+    """Prints the test losses."""
+    command.parser(__doc__).parse_args()
+
+    def row(program: str, optimizer: str) -> list[str]:
+        settings = settings_of(program, optimizer)
+        loss = simulate(TASKS[HELD_OUT], program, settings, 0, dictionary=Path())
+        return [program, optimizer, f"{settings['steps']:,}", f"{loss:.3f}"]
+
+    print_table(
+        "The second task",
+        ["program", "optimizer", "steps", "test loss"],
+        (row(program, x) for x in SUFFIXES for program in (ALONE, *FINALISTS)),
+    )
+
+
+if __name__ == "__main__":
+    command.run(main)

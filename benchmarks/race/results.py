@@ -33,7 +33,6 @@ LINK_TITLES = {
 class Case(NamedTuple):
     """The names of what a heat runs."""
 
-    task: str
     condition: str
     name: str  # of the entrant
 
@@ -56,9 +55,9 @@ def stored(path: Path) -> dict[tuple[Case, int], list[Outcome]]:
     heats = collections.defaultdict(list)
     if path.exists():
         with path.open(newline="") as file:
-            for task, link, name, seed, steps, *rest in [*csv.reader(file)][1:]:
+            for link, name, seed, steps, *rest in [*csv.reader(file)][1:]:
                 outcome = Outcome(int(steps), *map(float, rest))
-                heats[Case(task, link, name), int(seed)].append(outcome)
+                heats[Case(link, name), int(seed)].append(outcome)
     return heats
 
 
@@ -66,7 +65,7 @@ def near_target(path: Path = FILE) -> Outcomes:
     """Returns the stored heats that count."""
     outcomes = collections.defaultdict(list)
     for (case, _), heats in stored(path).items():
-        outcomes[case] += [x for x in heats if TASKS[case.task].is_near(x.loss)]
+        outcomes[case] += [x for x in heats if TASKS[MAIN].is_near(x.loss)]
     return outcomes
 
 
@@ -75,7 +74,7 @@ def at_target(outcomes: Outcomes, case: Case, field: str = "seconds") -> np.ndar
     has_link = ENTRANTS[case.name].program not in (ALONE, PERFECT)
     if not has_link and case.condition in SLOW_LINKS:
         case = case._replace(condition="distant")
-    factor = TASKS[case.task].length_factor
+    factor = TASKS[MAIN].length_factor
     return np.array(
         [getattr(x, field) * factor(x.loss) for x in outcomes.get(case, [])]
     )
@@ -87,17 +86,17 @@ def _label(name: str) -> str:
     return f"{label} (simulated)" if program in SIMULATED else label
 
 
-def table(outcomes: Outcomes, task: str) -> Table:
+def table(outcomes: Outcomes) -> Table:
     """Tabulates the seconds of each condition; on slow links, with the bytes."""
     columns = {}
     for condition in dict.fromkeys([*SLOW_LINKS, *CONDITIONS]):
-        if any(case[:2] == (task, condition) for case in outcomes):
+        if any(case.condition == condition for case in outcomes):
             columns[f"{condition}, s"] = condition, "seconds"
             if condition in SLOW_LINKS:
                 columns[f"{condition}, MB"] = condition, "megabytes"
 
     def cell(name: str, condition: str, field: str) -> str:
-        figures = at_target(outcomes, Case(task, condition, name), field)
+        figures = at_target(outcomes, Case(condition, name), field)
         if not figures.any():
             return ""
         return (
@@ -108,13 +107,13 @@ def table(outcomes: Outcomes, task: str) -> Table:
         (_label(name), *(cell(name, *column) for column in columns.values()))
         for name in sorted(ENTRANTS, key=lambda name: "Muon" not in name)
     ]
-    title = f"Time and traffic to a test loss of {TASKS[task].target}"
+    title = f"Time and traffic to a test loss of {TASKS[MAIN].target}"
     return Table(title, ("program", *columns), [row for row in rows if any(row[1:])])
 
 
 def best_seconds(outcomes: Outcomes, link: str) -> dict[str, float]:
     """Returns each program's seconds with its better optimizer, by that entrant."""
-    times = {name: at_target(outcomes, Case(MAIN, link, name)) for name in ENTRANTS}
+    times = {name: at_target(outcomes, Case(link, name)) for name in ENTRANTS}
     best = {}
     for seconds, name in sorted(
         (x.mean(), name) for name, x in times.items() if x.size

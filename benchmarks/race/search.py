@@ -11,9 +11,8 @@ import numpy as np
 
 from benchmarks.race import heat, results, trials
 from benchmarks.race.heat import Outcome
-from benchmarks.race.recipe import settings_of
 from benchmarks.race.results import Case
-from benchmarks.race.task import MOST_STEPS, TASKS, Task
+from benchmarks.race.task import MAIN, MOST_STEPS, TASKS, Task
 
 MOST_ATTEMPTS = 4
 
@@ -22,9 +21,9 @@ def _heat(
     case: Case, seed: int, settings: dict[str, Any], options: argparse.Namespace
 ) -> Outcome:
     """Runs a heat in a process of its own."""
-    task, condition, name = case
+    condition, name = case
     words = [sys.executable, "-m", heat.__name__, name, f"--condition={condition}"]
-    words += [f"--task={task}", f"--seed={seed}", "--set"]
+    words += [f"--seed={seed}", "--set"]
     words += [f"{name}={settings[name]}" for name in ("steps", "rate", "decay")]
     words += [f"--slow-motion={options.slow_motion}"]
     words += [f"--torch-python={options.torch_python}"]
@@ -39,7 +38,7 @@ def _heat(
 
 def to_target(case: Case, seed: int, options: argparse.Namespace) -> Outcome:
     """Returns the first heat that ends near the target, and stores all that it runs."""
-    task, settings = TASKS[case.task], settings_of(*case)
+    task, settings = TASKS[MAIN], trials.tuned(case.name, case.condition)
     heats = results.stored(options.heats).get((case, seed), [])
     while not (heats and task.is_near(heats[-1].loss)):
         if len(heats) >= MOST_ATTEMPTS:

@@ -96,8 +96,8 @@ def simulator(
     described = tasks.Task(
         model_of(task), lambda *_: text, optimizer, settings["rate"], updates, machines
     )
-    method = tasks.Variant(program, functools.partial(_algorithm, program, settings))
-    train = trainer(described, method, text)
+    algorithm = functools.partial(_algorithm, program, settings | {"steps": updates})
+    train = trainer(described, tasks.Variant(program, algorithm), text)
     return lambda rate, decay, seed: train(rate, seed, decay=decay)[0].loss
 
 

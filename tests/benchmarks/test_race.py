@@ -15,11 +15,23 @@ import numpy as np
 import pytest
 
 from benchmarks.race import __main__ as race
-from benchmarks.race import heat, machine, results, search, task, trials, tuning
+from benchmarks.race import (
+    heat,
+    larger,
+    machine,
+    recipe,
+    results,
+    search,
+    task,
+    trials,
+    tuning,
+)
 from benchmarks.race.entrants import CONDITIONS, ENTRANTS
 from benchmarks.race.jax_model import model_of
 from benchmarks.race.results import Case
 from benchmarks.race.simulation import simulate
+from decentral_jax._rules import flat_rule
+from decentral_jax.algorithms._send_less._flat import flat_turns
 from experiments.errors import UsageError
 from experiments.quality.training import schedule
 
@@ -124,7 +136,7 @@ def test_five_trials_choose_the_settings(rate, decay, tmp_path, monkeypatch):
 
 
 def test_whoever_has_raced_has_had_five_trials():
-    for _, link, name in results.near_target():
+    for link, name in results.near_target():
         assert len(trials.of(name, link) or trials.of(name, "distant")) == 5, name
 
 
@@ -139,7 +151,7 @@ def test_a_heat_that_misses_the_target_is_repeated_with_another_length(
         tried.append(steps := settings["steps"])
         return outcome(steps, MAIN.target - fall * np.log2(steps / 3000), steps)
 
-    case = Case(task.MAIN, "distant", "DDP")
+    case = Case("distant", "DDP")
     monkeypatch.setattr(search, "_heat", run)
     options = argparse.Namespace(heats=tmp_path / "heats.csv")
     found = search.to_target(case, 0, options)
@@ -153,21 +165,39 @@ def test_a_heat_that_misses_the_target_is_repeated_with_another_length(
         search.to_target(case, 1, options)
 
 
-def test_only_the_first_task_has_several_seeds_and_only_on_the_slow_links():
+def test_only_the_finalists_have_several_seeds_and_only_on_the_slow_links():
     options = argparse.Namespace(
-        tasks=task.TASKS, conditions=CONDITIONS, only=["DDP", "torchft, Muon"], seeds=3
+        conditions=CONDITIONS, only=["DDP", "torchft, Muon"], seeds=3
     )
     heats = collections.Counter(case for case, _ in race.heats_of(options))
-    assert {case[:2]: n for case, n in heats.items() if case.name != "DDP"} == {
-        (task.MAIN, "distant"): 3,
-        (task.MAIN, "narrow"): 3,
-        (task.MAIN, "fast"): 1,
-        (task.MAIN, "disturbed"): 1,
-        (task.HELD_OUT, "distant"): 1,
-        (task.HELD_OUT, "narrow"): 1,
-    }
-    assert Case(task.HELD_OUT, "distant", "DDP") not in heats
-    assert heats[Case(task.MAIN, "distant", "DDP")] == 1
+    of_torchft = {case.condition: n for case, n in heats.items() if case.name != "DDP"}
+    assert of_torchft == {"distant": 3, "narrow": 3, "fast": 1, "disturbed": 1}
+    assert heats[Case("distant", "DDP")] == 1
+
+
+def test_on_the_second_task_our_job_has_nothing_of_its_own_tuning(monkeypatch):
+    def tuned(name, link):
+        if name == "one machine, Muon":
+            return {"rate": 1.0, "decay": 0.5, "steps": 400}
+        return {"rate": 7.0, "decay": 7.0, "steps": 7}
+
+    monkeypatch.setattr(trials, "tuned", tuned)
+    expected = {"rate": 8**0.5, "decay": 0.5, "steps": 100}
+    assert recipe.settings_of("send_less", "Muon") == expected
+    assert recipe.settings_of("torchft", "Muon")["rate"] == 7
+
+
+def test_exact_messages_change_the_rounding_but_not_the_period():
+    common, difference = np.random.default_rng(0).standard_normal((2, 64, 64), "f4")
+
+    def distinct_entries_and_turns():
+        sent = flat_rule.terms_of(flat_rule.change(common, difference), common)
+        return len(np.unique(sent.turns[0])), flat_turns(common, 90, 1000)
+
+    entries, turns = distinct_entries_and_turns()
+    assert entries <= 4
+    with larger.exact_messages():
+        assert distinct_entries_and_turns() == (64, turns)
 
 
 def test_on_the_narrow_link_the_model_needs_four_steps_up_and_down():
@@ -188,8 +218,8 @@ def test_the_tables_compare_at_the_same_loss():
         ("narrow", "sites, Muon"): [outcome(141)],
         ("disturbed", "sites, Muon"): [outcome(250)],
     }
-    outcomes = {Case(task.MAIN, *case): x for case, x in found.items()}
-    assert results.table(outcomes, task.MAIN).rows == [
+    outcomes = {Case(*case): x for case, x in found.items()}
+    assert results.table(outcomes).rows == [
         ("sites, Muon", "141", "30", "", "", "250"),
         ("one machine, AdamW (simulated)", "800", "", "800", "", ""),
         ("sites, AdamW", "300", "30", "200 ± 10", "40", ""),

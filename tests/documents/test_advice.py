@@ -13,7 +13,6 @@ import pytest
 import decentral_jax as dj
 from benchmarks.race import jax_model, results
 from benchmarks.race.entrants import ALONE, CONDITIONS, ENTRANTS, SLOW_LINKS
-from benchmarks.race.task import MAIN
 from decentral_jax._core import worth
 from decentral_jax.planning._ratios import LOSS_PERCENT
 from experiments.quality.tasks import ALL_REDUCE, RATIOS, TASKS, Method
@@ -182,7 +181,7 @@ def test_the_planner_has_the_measured_worth_of_send_less():
 
 def test_the_pages_have_the_stored_heats_of_the_race():
     outcomes, speedups = results.near_target(), []
-    rows = results.table(outcomes, MAIN).rows
+    rows = results.table(outcomes).rows
     assert measured_rows("race/headline") == [*map(list, rows)]
     for link in SLOW_LINKS:
         best = results.best_seconds(outcomes, link)
