@@ -98,6 +98,10 @@ class Record(NamedTuple):
     left_out: dict[str, str]  # reasons, by site
     missed: list[str]  # sites that were expected, and have not delivered in time
 
+    def lists(self, site: str) -> bool:
+        """Returns whether the round has a change of a site."""
+        return any(change.site == site for change in self.changes.values())
+
 
 class Position(NamedTuple):
     """Where a model stands in the log; the header of a snapshot."""

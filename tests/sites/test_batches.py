@@ -94,6 +94,20 @@ def test_unequal_sites_read_every_example_once_and_end_together(tmp_path, capsys
     assert "holds 600 examples, 2 of 2 passes" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("takes_new_model", [False, True])
+def test_a_step_that_has_missed_rounds_goes_on_top_of_them(takes_new_model, tmp_path):
+    with Site(ZEROS, tmp_path) as late, Site(ZEROS, tmp_path) as other:
+        params = late.params
+        next(late.batches(np.arange(100), 1))
+        common = other.finish(other.sync(other.params + 8))
+        background = late._background
+        wait_for(lambda: any(x.round == other.round for x in [*background._results]))
+        if takes_new_model:  # which has the rounds already, and must not get them twice
+            params = late.params
+        kept = 0 if takes_new_model else 1
+        np.testing.assert_allclose(late.sync(params + 1), common + kept, rtol=1e-6)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("num_steps", "last"), [(None, 21), (4, 4), (210, 210)])
 def test_the_schedule_is_spread_over_the_data(num_steps, last, tmp_path):

@@ -44,6 +44,17 @@ def test_only_lost_steps_repeat_and_no_step_waits_although_answers_are_lost(
     assert max(world.without_batch) < 60 + 4 * 14
 
 
+@pytest.mark.parametrize("fragments", [2, 3])
+@pytest.mark.parametrize("seed", range(6))
+def test_sites_that_miss_a_round_read_nothing_twice(seed, fragments):
+    world = StreamingWorld(seed, 40, fragments=fragments, passes=Passes(150, 1, 1))
+    world.renewal = _claims.RENEWAL_SECONDS
+    world.add("a", step_seconds=0.5)
+    world.add("new", at=3 + seed, step_seconds=0.5)
+    world.add("late", step_seconds=0.5, pauses=[0.0] * 20 + [6.0])
+    assert reads(world.run()) == world.places_in_model() == dict.fromkeys(range(150), 1)
+
+
 def test_a_crash_repeats_only_what_the_model_lacks():
     world = StreamingWorld(steps=40, passes=Passes(200, 1, 1))
     world.add("a")

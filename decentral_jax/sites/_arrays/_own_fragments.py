@@ -2,7 +2,7 @@
 
 import abc
 import math
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -95,6 +95,13 @@ class FlatOffer(Offer):
         return jax.device_get(_flat_kernels.compress(start, sent))
 
 
+class Start(NamedTuple):
+    """A fragment of the common model, before a round that a site has missed."""
+
+    round: int
+    params: np.ndarray
+
+
 class OwnFragments:
     """What a site has sent, and, on its disk, what compression has held back."""
 
@@ -106,6 +113,12 @@ class OwnFragments:
             if isinstance(fragment, BlockFragment)
         }
         self.offers: dict[int, Offer] = {}  # by fragment, until it has been received
+        self.starts: dict[int, Start] = {}  # likewise
+
+    def keep_start(self, number: int, missed_round: int) -> None:
+        """Copies a common fragment, to tell the site's steps from a round's result."""
+        params = self._fragments[number].rounded().copy()
+        self.starts[number] = Start(missed_round, params)
 
     def begin(self, number: int) -> Offer:
         """Returns room for a fragment to send."""
@@ -119,16 +132,19 @@ class OwnFragments:
         return offer
 
     def correction(
-        self, number: int, slab: BlockSlab | BandSlab, kept: float
+        self, number: int, slab: BlockSlab | BandSlab, kept: float, carries_over: bool
     ) -> np.ndarray:
         """Returns what to add to `kept` times a slab that has moved since it was sent.
 
         The sum is the present common model, plus that share of the move. To save time
-        and memory, the result takes the place of what was sent.
+        and memory, the result takes the place of what was sent. If the site
+        `carries_over` its steps, the fragment's start stands for that.
         """
         fragment = self._fragments[number]
         if kept:
-            result = slab.in_vector(self.offers[number].sent)
+            result = slab.in_vector(
+                self.starts[number].params if carries_over else self.offers[number].sent
+            )
             with np.errstate(all="ignore"):  # the site may have diverged
                 result *= np.float32(-kept)
         else:

@@ -10,7 +10,7 @@ class Ledger:
     """Which of a site's batches have reached the model. Two threads use it.
 
     A batch has reached it when, for each fragment, a record has listed a change with
-    its step. If one fragment has missed that step, the batch is dropped.
+    its step. If a fragment goes on without that step, the batch is dropped.
     """
 
     def __init__(self, fragments: int, lock: AbstractContextManager[Any]):
@@ -43,9 +43,9 @@ class Ledger:
             self._offered = {k: x for k, x in self._offered.items() if k > number}
             if batches and is_listed:
                 self._reached[fragment] = max(self._reached[fragment], batches.stop)
-            elif batches:
+            elif batches and blames_data:
                 self._drop(batches.start)
-                self._drop(batches.stop, is_skipped=blames_data)
+                self._drop(batches.stop, is_skipped=True)
 
     def applied_to(self, division: Division, site: str) -> Division:
         """Returns the site's last claim, or a later one, with all that it knows."""

@@ -81,6 +81,8 @@ class StreamingMember(Member):
       opened: The time at which the present round has opened for this site.
       is_idle: Whether the site has neither a batch nor steps to hand in.
       should_stop: Set it to end `follow` between two rounds.
+      before_missed_round: Gets the number of a round that lacks the site's change,
+        before that round changes the model.
     """
 
     def __init__(
@@ -106,6 +108,7 @@ class StreamingMember(Member):
         self.opened = 0.0
         self.is_idle = False
         self.should_stop = False
+        self.before_missed_round: Callable[[int], Steps[None]] | None = None
 
     @property
     def snapshot_interval(self) -> int:
@@ -257,6 +260,11 @@ class StreamingMember(Member):
             if self._offered[ended] is not None:
                 del self._offered[ended]
         return record
+
+    def _apply(self, record: Record, digest: str) -> Steps[bool]:
+        if self.before_missed_round and not record.lists(self.site):
+            yield from self.before_missed_round(self.position.round)
+        return (yield from super()._apply(record, digest))
 
     def _collect_merged(self, record: Record) -> Steps[list[bytes | None]]:
         # A site that replays old rounds need not look for parts before it reads them.

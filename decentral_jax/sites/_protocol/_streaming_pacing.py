@@ -9,16 +9,25 @@ is in `_pace`. Each fragment goes through these phases, and only here:
 
 News of a round without the site's change, or of its divergence, makes a fragment of any
 phase ARRIVED, with no steps to keep. But a round without any steps leaves it IDLE.
+
+Lost steps make a site that reads `Site.batches` repeat their examples. So such a site
+*carries over* the steps that have missed a round, into the fragment's next change.
 """
 
 import dataclasses
 import enum
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from decentral_jax.sites._protocol._pace import MOST_OFFERS
 from decentral_jax.sites._protocol._pacing import Action, Counter
 from decentral_jax.sites._protocol._spans import Ends
+
+# A fragment carries steps over so many times in a row, and in the long run in about
+# this share of its rounds. Such steps are stale, and a longer change stretches the
+# outer step. Also, a site whose changes never count must return its examples.
+MOST_CARRIES = 6
+CARRIES_PER_ROUND = 0.1
 
 
 class News(NamedTuple):
@@ -34,6 +43,7 @@ class News(NamedTuple):
     wanted: list[int]  # rounds for which to send now
     longest_delay: int  # in steps
     # Of a site that reads `Site.batches`.
+    missed: Sequence[int] = ()  # the arrived fragments whose steps it can carry over
     batch: Ends | None = None  # its places, for the next step
     awaits_batch: bool = False
     # If the run ends with its data: how far it is in that, and where it ends.
@@ -54,10 +64,12 @@ class Receive(NamedTuple):
     """Continue a fragment from the common model, with a share of the steps since then.
 
     With the share 0, the site forgets what it has sent of the fragment, if anything.
+    If it `carries_over`, the steps count from before the round that they have missed.
     """
 
     fragment: int
     kept: float
+    carries_over: bool
 
 
 class Forget(NamedTuple):
@@ -92,10 +104,28 @@ class FragmentState:
     batches: int = 0  # that they have used
     kept: float = 0.0  # share of these steps to add to a result that has arrived
     has_sent_last_steps: bool = False  # of a site that finishes
+    sent: Send | None = None  # its last change
+    carries_over: bool = False  # as in `Receive`, for a result that has arrived
+    carries_left: float = MOST_CARRIES
 
     def begin_change(self) -> None:
         self.steps = self.batches = 0
         self.weight = 0.0
+
+    def note_arrival(self, kept: float, is_missed: bool) -> None:
+        """Takes the result of a round, and decides which steps to keep."""
+        sent = self.sent if self.phase is Phase.SENT else None
+        self.carries_over = is_missed and self.carries_left >= 1
+        if self.carries_over and sent:
+            self.steps += sent.steps
+            self.weight += sent.weight
+            self.batches += sent.batches
+        if self.carries_over and self.steps:
+            self.carries_left -= 1
+        else:
+            self.carries_left = min(self.carries_left + CARRIES_PER_ROUND, MOST_CARRIES)
+        self.kept = kept if sent or self.carries_over else 0.0
+        self.phase = Phase.ARRIVED
 
 
 class StreamingPacing(Counter):
@@ -144,6 +174,11 @@ class StreamingPacing(Counter):
         for state in self._fragments:
             state.phase, state.kept = Phase.ARRIVED, 0.0
 
+    def forget_missed_steps(self) -> None:
+        for state in self._fragments:
+            if state.carries_over:
+                state.kept = 0.0
+
     def use_batch(self) -> bool:
         """Returns whether a step has used up `batch`. A lost one leaves it in place."""
         is_lost, self.is_next_step_lost = self.is_next_step_lost, False
@@ -172,9 +207,8 @@ class StreamingPacing(Counter):
             if state.phase is Phase.SENT or (
                 has_changed and state.phase is not Phase.ARRIVED
             ):
-                # If it was not sent, the site's steps in it have missed the round.
-                state.kept = kept if state.phase is Phase.SENT else 0.0
-                state.phase = Phase.ARRIVED
+                is_missed = fragment in news.missed and not self.is_finishing
+                state.note_arrival(kept, is_missed)
         if news.divergences:
             self._divergences = news.divergences
             self.forget_steps()
@@ -284,7 +318,7 @@ class StreamingPacing(Counter):
     def _take_result(self, fragment: int) -> Actions:
         state = self._fragments[fragment]
         if not self.is_finishing:
-            yield Receive(fragment, state.kept)
+            yield Receive(fragment, state.kept, state.carries_over)
         elif state.has_sent_last_steps or not state.kept:
             state.kept = 0.0
             yield Forget(fragment)
@@ -299,9 +333,10 @@ class StreamingPacing(Counter):
         state = self._fragments[fragment]
         if state.phase is Phase.DEFERRED:
             # Otherwise, the change would undo what that round has brought.
-            yield Receive(fragment, state.kept)
+            yield Receive(fragment, state.kept, state.carries_over)
             state.phase = Phase.IDLE
-        yield Send(number, state.steps, state.weight, state.batches)
+        state.sent = Send(number, state.steps, state.weight, state.batches)
+        yield state.sent
         self._offered.add(number)
         state.phase = Phase.SENT
         state.has_sent_last_steps = self.is_finishing

@@ -85,7 +85,7 @@ class Reading:
 
     def note_round(self, number: int, record: Record, divergences: int) -> None:
         """Takes a round's record, and how often in a row the site has now diverged."""
-        is_listed = any(x.site == self._member.site for x in record.changes.values())
+        is_listed = record.lists(self._member.site)
         # An example that causes divergence would do so for ever, at any site. But if
         # a site diverges with one batch after another, the fault is its own.
         blames_data = 0 < divergences < LASTING

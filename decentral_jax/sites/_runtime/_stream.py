@@ -54,6 +54,14 @@ class Stream(Exchange[StreamingBackground, StreamingPacing, StreamingAction]):
 
         self._hosts.tell(make_arrays)
 
+    def common(self) -> Named:
+        leaves = super().common()
+        # The loop may go on from these leaves, which the kept starts do not fit.
+        self.pacing.forget_missed_steps()
+        if self._hosts.is_first:
+            self._background.own.starts.clear()
+        return leaves
+
     def begin_reading(self, passes: Passes) -> str:
         """Waits for a first batch or the data's end, and returns the run's seed."""
         seed = self._hosts.tell(lambda: self._background.claim(passes))
@@ -101,9 +109,9 @@ class Stream(Exchange[StreamingBackground, StreamingPacing, StreamingAction]):
                 self._stall = 0.0
             case Forget(fragment):
                 self._forget_offer(fragment)
-            case Receive(fragment, kept):
+            case Receive():
                 with self._stalling():
-                    return self._receive(fragment, kept, leaves)
+                    return self._receive(action, leaves)
             case Action.LOOK:
                 self._look()
                 self._check_quorum()
@@ -158,13 +166,16 @@ class Stream(Exchange[StreamingBackground, StreamingPacing, StreamingAction]):
             change = Change(self._name, "", *counts, 0.0, dict(self._metrics))
             self._background.offer(number, change, self.pacing.delay, batches)
 
-    def _receive(self, fragment: int, kept: float, leaves: Named) -> Named:
+    def _receive(self, action: Receive, leaves: Named) -> Named:
         """Returns the leaves with a fragment of the common model; see `Receive`."""
+        fragment, kept, carries_over = action
         release_free_memory()
         leaves = dict(leaves)
         own: Any = self._background.own if self._hosts.is_first else None
         for slab in self._layouts[fragment].slabs:
-            compute = own and functools.partial(own.correction, fragment, slab, kept)
+            compute = own and functools.partial(
+                own.correction, fragment, slab, kept, carries_over
+            )
             correction = self._hosts.spread(compute, slab.shape, np.float32)
             name = self._names[slab.leaf]
             leaves[name] = _leaves.add_to_rows(
@@ -176,6 +187,7 @@ class Stream(Exchange[StreamingBackground, StreamingPacing, StreamingAction]):
     def _forget_offer(self, fragment: int) -> None:
         if self._hosts.is_first:
             self._background.own.offers.pop(fragment, None)
+            self._background.own.starts.pop(fragment, None)
 
     def _hear(self, step_seconds: float | None) -> None:
         state = self.pacing.step, step_seconds, self.pacing.is_finishing

@@ -22,6 +22,7 @@ from decentral_jax.sites._protocol._ledger import Ledger
 from decentral_jax.sites._protocol._manifest import FORK
 from decentral_jax.sites._protocol._member import Timing
 from decentral_jax.sites._protocol._pace import (
+    MOST_OFFERS,
     SHORTEST_PAUSE,
     Asked,
     Pace,
@@ -52,6 +53,7 @@ class _Result(NamedTuple):
     is_settled: bool
     arrivals: list[tuple[int, float, bool]]  # as in `News`
     divergences: int
+    missed_round: int | None = None  # its number, if it lacks the site's change
 
 
 class StreamingBackground(Background[StreamedModel, StreamingMember]):
@@ -119,7 +121,9 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
             wanted=wanted,
             longest_delay=self.pace.longest_delay,
         )
-        return self.reading.added_to(news, age) if self.reading else news
+        if not self.reading:
+            return news
+        return self.reading.added_to(news._replace(missed=self._missed(results)), age)
 
     def claim(self, passes: Passes) -> str:
         """Starts to claim batches, or goes on; returns the seed of their order."""
@@ -180,6 +184,22 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
             return self.reading.claims.run_seconds / self.pace.step.value
         return (self._num_steps or self._first_step) - self._first_step
 
+    def _keep_start(self, number: int) -> Steps[None]:
+        """Prepares to carry over the steps that a round lacks, if memory allows."""
+        fragment, starts = number % len(self.model.fragments), self.own.starts
+        may_read = self.reading or not self._sent_steps
+        if may_read and fragment not in starts and len(starts) < MOST_OFFERS:
+            yield Compute(lambda: self.own.keep_start(fragment, number))
+
+    def _missed(self, results: list[_Result]) -> list[int]:
+        """Returns the fragments whose first result lacks the site, and has a start."""
+        first = {k: x.missed_round for x in results[::-1] for k, *_ in x.arrivals}
+        return [
+            fragment
+            for fragment, start in self.own.starts.copy().items()
+            if (number := first.get(fragment)) is not None and start.round <= number
+        ]
+
     def _note_cap(self) -> None:
         if not self.pace.is_capped_by_another:
             self.troubles.clear("capped")
@@ -221,6 +241,7 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
 
     def _resume(self) -> Steps[None]:
         self.member.should_stop = False
+        self.member.before_missed_round = self._keep_start
         self.member.opened = yield Sleep(0.0)
         self._note([], divergences=0)
         self._following = self._driver.start(self.member.follow(self._after_round))
@@ -268,7 +289,9 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
         is_empty = weights <= {0} and bool(weights or record.left_out)
         has_changed = next_number > number + 1 or not is_empty
         kept = kept_share(max(len(record.changes), 1))
-        self._note([(k % count, kept, has_changed) for k in rounds], divergences)
+        arrivals = [(k % count, kept, has_changed) for k in rounds]
+        is_missed = len(rounds) == 1 and not record.lists(self._name)
+        self._note(arrivals, divergences, number if is_missed else None)
         self._agreement = self.model.fragments[number % count].agreement
         if offer and verdict.is_accepted:
             yield Compute(offer.accept)
@@ -279,10 +302,15 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
             self.member.writes_snapshot, self.member.snapshot_interval
         )
 
-    def _note(self, arrivals: list[tuple[int, float, bool]], divergences: int) -> None:
+    def _note(
+        self,
+        arrivals: list[tuple[int, float, bool]],
+        divergences: int,
+        missed_round: int | None = None,
+    ) -> None:
         number, step, *_ = self.member.position
         position = number, step, self.member.is_settled
-        self._results.append(_Result(*position, arrivals, divergences))
+        self._results.append(_Result(*position, arrivals, divergences, missed_round))
 
     def _note_spike(self, number: int, record: Record) -> None:
         self._spikes.note(number, record)

@@ -7,6 +7,7 @@ import collections
 import math
 import unittest.mock
 
+from decentral_jax.sites._arrays._own_fragments import Start
 from decentral_jax.sites._files import Change
 from decentral_jax.sites._protocol import _claims, _division, _streaming_member
 from decentral_jax.sites._protocol._pacing import Action
@@ -74,6 +75,10 @@ class Offer:
 class OwnOffers:
     def __init__(self):
         self.offers = {}
+        self.starts = {}
+
+    def keep_start(self, number, missed_round):
+        self.starts[number] = Start(missed_round, None)
 
 
 class ObservedBackground(StreamingBackground):
@@ -185,21 +190,26 @@ class StreamingSite:
         self._last_time = self._world.now
 
     def _act(self, action):
-        offers = self.background.own.offers
+        offers, starts = self.background.own.offers, self.background.own.starts
         match action:
             case Action.CHECK:
                 self.pacing.note_weight(self._unchecked)
                 self._unchecked = 0
             case Send(number, steps, weight, batches):
                 self._send(number, steps, weight, batches)
-            case Receive(fragment, kept):
+            case Receive(fragment, kept, carries_over):
+                offer, start = offers.pop(fragment, None), starts.pop(fragment, None)
                 # Without what was sent, a site cannot tell which steps came after it.
-                assert offers.pop(fragment, None) or not kept
+                assert (start if carries_over else offer) or not kept
+                if carries_over and offer:
+                    assert not offer.is_accepted
+                    self._unsent[fragment] |= offer.reads
                 if not kept:
                     self._squared_norms[fragment] = 1.0
                     self._unsent[fragment] = set()
             case Forget(fragment):
                 offers.pop(fragment, None)
+                starts.pop(fragment, None)
             case Action.LOOK:
                 seconds = max(self.background.pace.tick, 0.25)
                 self._world.waited[self._job.letter] += seconds
