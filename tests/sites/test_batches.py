@@ -108,6 +108,22 @@ def test_a_step_that_has_missed_rounds_goes_on_top_of_them(takes_new_model, tmp_
         np.testing.assert_allclose(late.sync(params + 1), common + kept, rtol=1e-6)
 
 
+def test_a_round_that_ends_during_a_sync_counts_once(tmp_path, monkeypatch):
+    with Site(ZEROS, tmp_path) as late, Site(ZEROS, tmp_path) as other:
+        params, batches = late.params, late.batches(np.arange(1000), 1)
+        next(batches)
+        for _ in range(2):
+            common = other.finish(other.sync(other.params + 8))
+        background = late._background
+        monkeypatch.setattr(background.pace, "rounds_to_offer", lambda *_: [])
+        wait_for(lambda: any(x.round == other.round for x in [*background._results]))
+        last = background._results.pop()  # as if it had ended just after the news
+        params = late.sync(params + 1)
+        background._results.append(last)
+        next(batches)
+        np.testing.assert_allclose(late.sync(params + 1), common + 2, rtol=1e-6)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("num_steps", "last"), [(None, 21), (4, 4), (210, 210)])
 def test_the_schedule_is_spread_over_the_data(num_steps, last, tmp_path):

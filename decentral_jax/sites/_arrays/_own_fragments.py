@@ -2,7 +2,7 @@
 
 import abc
 import math
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import numpy as np
@@ -14,6 +14,7 @@ from decentral_jax.sites._arrays._fragment import Fragment, aligned_zeros
 from decentral_jax.sites._arrays._fragments import BlockPiece, BlockSlab
 from decentral_jax.sites._arrays._scratch import Scratch
 from decentral_jax.sites._arrays._streamed_model import BlockFragment, StreamedModel
+from decentral_jax.sites._protocol._starts import Start, Starts
 
 # A residual is a rounding error already, and needs no more digits.
 RESIDUAL = kernels.HALF
@@ -95,13 +96,6 @@ class FlatOffer(Offer):
         return jax.device_get(_flat_kernels.compress(start, sent))
 
 
-class Start(NamedTuple):
-    """A fragment of the common model, before a round that a site has missed."""
-
-    round: int
-    params: np.ndarray
-
-
 class OwnFragments:
     """What a site has sent, and, on its disk, what compression has held back."""
 
@@ -113,12 +107,12 @@ class OwnFragments:
             if isinstance(fragment, BlockFragment)
         }
         self.offers: dict[int, Offer] = {}  # by fragment, until it has been received
-        self.starts: dict[int, Start] = {}  # likewise
+        self.starts = Starts()
 
     def keep_start(self, number: int, missed_round: int) -> None:
-        """Copies a common fragment, to tell the site's steps from a round's result."""
+        """Copies a common fragment before a round that lacks the site's change."""
         params = self._fragments[number].rounded().copy()
-        self.starts[number] = Start(missed_round, params)
+        self.starts.add(Start(missed_round, number, params))
 
     def begin(self, number: int) -> Offer:
         """Returns room for a fragment to send."""
@@ -143,7 +137,7 @@ class OwnFragments:
         fragment = self._fragments[number]
         if kept:
             result = slab.in_vector(
-                self.starts[number].params if carries_over else self.offers[number].sent
+                self.starts.first(number) if carries_over else self.offers[number].sent
             )
             with np.errstate(all="ignore"):  # the site may have diverged
                 result *= np.float32(-kept)
@@ -152,7 +146,8 @@ class OwnFragments:
                 slab.in_vector(fragment.params).shape, fragment.params.dtype
             )
         with fragment.lock:
-            result += slab.in_vector(fragment.params)
+            common = self.starts.unheard(number) or fragment
+            result += slab.in_vector(common.params)
         return result.reshape(slab.shape)
 
 

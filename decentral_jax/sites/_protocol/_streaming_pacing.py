@@ -207,8 +207,8 @@ class StreamingPacing(Counter):
             if state.phase is Phase.SENT or (
                 has_changed and state.phase is not Phase.ARRIVED
             ):
-                is_missed = fragment in news.missed and not self.is_finishing
-                state.note_arrival(kept, is_missed)
+                trains_on = not (self.is_finishing or state.phase is Phase.DEFERRED)
+                state.note_arrival(kept, trains_on and fragment in news.missed)
         if news.divergences:
             self._divergences = news.divergences
             self.forget_steps()

@@ -187,7 +187,7 @@ class Stream(Exchange[StreamingBackground, StreamingPacing, StreamingAction]):
     def _forget_offer(self, fragment: int) -> None:
         if self._hosts.is_first:
             self._background.own.offers.pop(fragment, None)
-            self._background.own.starts.pop(fragment, None)
+            self._background.own.starts.note_received(fragment)
 
     def _hear(self, step_seconds: float | None) -> None:
         state = self.pacing.step, step_seconds, self.pacing.is_finishing

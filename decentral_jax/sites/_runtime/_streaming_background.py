@@ -22,7 +22,6 @@ from decentral_jax.sites._protocol._ledger import Ledger
 from decentral_jax.sites._protocol._manifest import FORK
 from decentral_jax.sites._protocol._member import Timing
 from decentral_jax.sites._protocol._pace import (
-    MOST_OFFERS,
     SHORTEST_PAUSE,
     Asked,
     Pace,
@@ -108,7 +107,7 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
         self._note_cap()
         results = [self._results.popleft() for _ in range(len(self._results))]
         *_, self._last = self._last, *results
-        number = self._last.round
+        number = self.own.starts.heard = self._last.round
         age = self._clock() - self.member.opened
         wanted = self.pace.rounds_to_offer(number, age)
         if self._uploads:
@@ -185,10 +184,9 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
         return (self._num_steps or self._first_step) - self._first_step
 
     def _keep_start(self, number: int) -> Steps[None]:
-        """Prepares to carry over the steps that a round lacks, if memory allows."""
-        fragment, starts = number % len(self.model.fragments), self.own.starts
-        may_read = self.reading or not self._sent_steps
-        if may_read and fragment not in starts and len(starts) < MOST_OFFERS:
+        """Prepares to carry over the steps that a round lacks."""
+        if self.reading or not self._sent_steps:  # so it may yet begin to read
+            fragment = number % len(self.model.fragments)
             yield Compute(lambda: self.own.keep_start(fragment, number))
 
     def _missed(self, results: list[_Result]) -> list[int]:
@@ -196,8 +194,8 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
         first = {k: x.missed_round for x in results[::-1] for k, *_ in x.arrivals}
         return [
             fragment
-            for fragment, start in self.own.starts.copy().items()
-            if (number := first.get(fragment)) is not None and start.round <= number
+            for fragment, number in first.items()
+            if number is not None and self.own.starts.reaches_back(fragment, number)
         ]
 
     def _note_cap(self) -> None:

@@ -7,11 +7,11 @@ import collections
 import math
 import unittest.mock
 
-from decentral_jax.sites._arrays._own_fragments import Start
 from decentral_jax.sites._files import Change
 from decentral_jax.sites._protocol import _claims, _division, _streaming_member
 from decentral_jax.sites._protocol._pacing import Action
 from decentral_jax.sites._protocol._requests import Sleep
+from decentral_jax.sites._protocol._starts import Start, Starts
 from decentral_jax.sites._protocol._streaming_pacing import (
     Forget,
     Receive,
@@ -75,10 +75,10 @@ class Offer:
 class OwnOffers:
     def __init__(self):
         self.offers = {}
-        self.starts = {}
+        self.starts = Starts()
 
     def keep_start(self, number, missed_round):
-        self.starts[number] = Start(missed_round, None)
+        self.starts.add(Start(missed_round, number, "params"))
 
 
 class ObservedBackground(StreamingBackground):
@@ -198,9 +198,10 @@ class StreamingSite:
             case Send(number, steps, weight, batches):
                 self._send(number, steps, weight, batches)
             case Receive(fragment, kept, carries_over):
-                offer, start = offers.pop(fragment, None), starts.pop(fragment, None)
+                offer = offers.pop(fragment, None)
                 # Without what was sent, a site cannot tell which steps came after it.
-                assert (start if carries_over else offer) or not kept
+                assert not kept or (starts.first(fragment) if carries_over else offer)
+                starts.note_received(fragment)
                 if carries_over and offer:
                     assert not offer.is_accepted
                     self._unsent[fragment] |= offer.reads
@@ -209,7 +210,7 @@ class StreamingSite:
                     self._unsent[fragment] = set()
             case Forget(fragment):
                 offers.pop(fragment, None)
-                starts.pop(fragment, None)
+                starts.note_received(fragment)
             case Action.LOOK:
                 seconds = max(self.background.pace.tick, 0.25)
                 self._world.waited[self._job.letter] += seconds
