@@ -18,7 +18,7 @@ from experiments.support import command
 from experiments.support.tables import print_table
 
 SUFFIXES = {"Muon": ", Muon", "AdamW": ""}  # of the entrants' names
-STEP_SHARES = {"Muon": 1 / 4, "AdamW": 1 / 6}  # of one machine's steps
+STEP_SHARE = 1 / 4  # of one machine's steps
 
 
 def settings_of(program: str, optimizer: str) -> dict[str, Any]:
@@ -28,7 +28,7 @@ def settings_of(program: str, optimizer: str) -> dict[str, Any]:
         return settings
     alone = settings_of(ALONE, optimizer)
     settings |= {"rate": alone["rate"] * MACHINES**0.5, "decay": alone["decay"]}
-    return trials.with_steps(settings, STEP_SHARES[optimizer] * alone["steps"])
+    return trials.with_steps(settings, STEP_SHARE * alone["steps"])
 
 
 def main() -> None:
