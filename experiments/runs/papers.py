@@ -6,7 +6,9 @@ method its best learning rate out of `RATES`, to which `--tune` compares it agai
 """
 
 import dataclasses
+import threading
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import jax
@@ -36,6 +38,11 @@ SPEEDS = [1] * 6 + [3] * 2
 GRADIENTS_PER_WAIT = 20
 
 NEXT = "For what a slow network costs, run: python -m experiments quick"
+
+# Methods compile side by side, but take turns to run: two programs whose collectives
+# wait for the same devices could block each other.
+THREADS = 3
+_DEVICES = threading.Lock()
 
 
 class Method(NamedTuple):
@@ -182,7 +189,10 @@ def train(pair: Pair, method: Method, options: Papers) -> Curves:
         own = rng.permuted(parts, axis=1).reshape(shape)
         draws = rng.integers(EXAMPLES, size=(*shape[:-1], EPOCHS, method.steps, BATCH))
         data = workers.shard(((x_train[own], digits.y_train[own]), np.int32(draws)))
-        models = all_workers(*data, params=_first_model(seed), rate=np.float32(rate))
+        shared = {"params": _first_model(seed), "rate": np.float32(rate)}
+        all_workers.lower(*data, **shared).compile()
+        with _DEVICES:
+            models = jax.block_until_ready(all_workers(*data, **shared))
         models = jax.tree.map(lambda x: np.asarray(x)[(0,) * len(pair.axes)], models)
         loss, _ = _evaluate(models, x_train, digits.y_train)
         _, accuracy = _evaluate(models, x_test, digits.y_test)
@@ -213,9 +223,11 @@ def run(options: Papers, output: report.Output) -> dict[str, Curves]:
     output.console.print(f"Training on {dj.Workers(WORKERS)}", highlight=False)
     runs = [(pair, method) for pair in PAIRS for method in pair.methods]
     found = {}
-    for number, (pair, method) in enumerate(runs, 1):
-        output.console.print(f"{number:2}/{len(runs)} {method.name}", highlight=False)
-        found[method.name] = train(pair, method, options)
+    with ThreadPoolExecutor(THREADS) as threads:
+        for curves in threads.map(lambda x: train(*x, options), runs):
+            name = runs[len(found)][1].name
+            found[name] = curves
+            output.console.print(f"{len(found):2}/{len(runs)} {name}", highlight=False)
     output.table("papers", table(found))
     output.figure("papers", figure(found))
     output.last_words = NEXT
