@@ -224,7 +224,7 @@ def run(options: Papers, output: report.Output) -> dict[str, Curves]:
     runs = [(pair, method) for pair in PAIRS for method in pair.methods]
     found = {}
     with ThreadPoolExecutor(THREADS) as threads:
-        for curves in threads.map(lambda x: train(*x, options), runs):
+        for curves in threads.map(lambda x: train(*x, options=options), runs):
             name = runs[len(found)][1].name
             found[name] = curves
             output.console.print(f"{len(found):2}/{len(runs)} {name}", highlight=False)
