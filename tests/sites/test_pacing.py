@@ -6,6 +6,7 @@ import pytest
 
 from decentral_jax.sites._periodic._pacing import Pacing
 from decentral_jax.sites._protocol._pacing import Action
+from decentral_jax.sites._protocol._streaming_pacing import FragmentState
 from tests.support.paths import ROOT
 
 PERIOD = 2
@@ -135,3 +136,19 @@ def test_the_protocol_imports_no_arrays_threads_clocks_or_io():
                 imported |= {f"{start}{alias.name}." for alias in node.names}
     assert "enum." in imported
     assert not {name for name in imported if not name.startswith(PURE)}
+
+
+def carries_over(fragment, *, is_missed):
+    fragment.begin_change()
+    fragment.steps = 1
+    fragment.note_arrival(1.0, is_missed)
+    return fragment.carries_over
+
+
+def test_a_site_that_misses_every_round_carries_few_of_its_steps_over():
+    fragment = FragmentState()
+    # Rounds in time do not save up for a longer streak.
+    assert not any(carries_over(fragment, is_missed=False) for _ in range(100))
+    carried = [carries_over(fragment, is_missed=True) for _ in range(1000)]
+    assert carried.index(False) == 6
+    assert 80 <= sum(carried) <= 110

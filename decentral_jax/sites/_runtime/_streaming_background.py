@@ -326,8 +326,8 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
         )
 
     def _note_lateness(self, record: Record) -> None:
-        known = {change.site for change in record.changes.values()} | {*record.left_out}
-        self._late_rounds = 0 if self._name in known else self._late_rounds + 1
+        was_in_time = record.lists(self._name) or self._name in record.left_out
+        self._late_rounds = 0 if was_in_time else self._late_rounds + 1
         if self._late_rounds < MOST_LATE:
             self.troubles.clear("late")
         else:
