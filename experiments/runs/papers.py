@@ -224,10 +224,11 @@ def run(options: Papers, output: report.Output) -> dict[str, Curves]:
     runs = [(pair, method) for pair in PAIRS for method in pair.methods]
     found = {}
     with ThreadPoolExecutor(THREADS) as threads:
-        for curves in threads.map(lambda x: train(*x, options=options), runs):
-            name = runs[len(found)][1].name
-            found[name] = curves
-            output.console.print(f"{len(found):2}/{len(runs)} {name}", highlight=False)
+        results = threads.map(lambda x: train(*x, options=options), runs)
+        for (_, method), curves in zip(runs, results, strict=True):
+            found[method.name] = curves
+            progress = f"{len(found):2}/{len(runs)} {method.name}"
+            output.console.print(progress, highlight=False)
     output.table("papers", table(found))
     output.figure("papers", figure(found))
     output.last_words = NEXT

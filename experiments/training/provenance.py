@@ -67,11 +67,17 @@ def code() -> str:
 def _instructions(source: str) -> str:
     """Returns a program without its comments and docstrings, in one layout."""
     tree = ast.parse(source)
-    documented = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
-    for node in ast.walk(tree):
-        if isinstance(node, documented) and ast.get_docstring(node, clean=False):
-            node.body = node.body[1:] or [ast.Pass()]
+    _remove_docstrings(tree)
     return ast.unparse(tree)
+
+
+def _remove_docstrings(node: ast.AST) -> None:
+    documented = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
+    if isinstance(node, documented) and ast.get_docstring(node, clean=False):
+        node.body = node.body[1:] or [ast.Pass()]
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, ast.expr):  # most nodes are, and hold no docstrings
+            _remove_docstrings(child)
 
 
 @functools.cache
