@@ -39,6 +39,8 @@ class Entrant(NamedTuple):
     narrow: dict[str, Any] | None = None
     fast: dict[str, Any] | None = None
     disturbed: dict[str, Any] | None = None
+    # The learning rate and the weight decay that its trials vary.
+    tunes: tuple[str, str] = ("rate", "decay")
 
     def settings_for(self, condition: str) -> dict[str, Any]:
         """Returns the settings under one of `CONDITIONS`, before tuning."""
@@ -56,11 +58,15 @@ TORCHFT = {
     "fragments": 1,
     "delay": 9,
     "blend": 0.0,
+    "outer": "nesterov",
     "outer_rate": 1.0,
     "momentum": 0.7,
     "bits": 32,
 }
 TORCHFT_NARROW = {"period": 24, "fragments": 6, "delay": 3, "bits": 8}
+# Its kernels get the outer optimizer's learning rate and weight decay, so it tunes
+# those. The inner learning rates are the best ones of torchft with Nesterov's momentum.
+OUTER_MUON = TORCHFT | {"outer": "muon", "momentum": 0.6, "outer_decay": 0.18}
 # SparseLoCo keeps so many of each 4,096 entries.
 SPARSE = {"period": 15, "kept": 128, "feedback": 0.95, "outer_rate": 1.0}
 JOB = {"outer": "flat", "streaming": True, "ratio": 50}
@@ -92,6 +98,18 @@ ENTRANTS = {
         narrow=TORCHFT_NARROW | {"steps": 864},
         fast={"steps": 660, "period": 4, "delay": 0, "momentum": 0.4},
         disturbed={"delay": 10},
+    ),
+    "torchft (outer Muon)": Entrant(
+        "torchft",
+        OUTER_MUON | {"steps": 1380, "rate": 0.006, "outer_rate": 0.12},
+        narrow=TORCHFT_NARROW | {"steps": 1152},
+        tunes=("outer_rate", "outer_decay"),
+    ),
+    "torchft (outer Muon), Muon": Entrant(
+        "torchft",
+        OUTER_MUON | MUON | {"steps": 960, "rate": 0.008, "outer_rate": 0.17},
+        narrow=TORCHFT_NARROW | {"steps": 816, "rate": 0.012},
+        tunes=("outer_rate", "outer_decay"),
     ),
     "SparseLoCo": Entrant(
         "SparseLoCo", None, narrow=SPARSE | {"steps": 1950, "rate": 0.012}

@@ -31,6 +31,7 @@ class Machine:
       first: The initial parameters, by their paths.
       slowness: How many times as long its steps take as those of a usual machine.
       slow_motion: The real seconds for one second of the race.
+      has_returned: Whether it was killed earlier in this heat.
     """
 
     def __init__(self) -> None:
@@ -51,6 +52,7 @@ class Machine:
         self._log = (self._folder / f"{self.number}.steps").open("a+", buffering=1)
         self._log.seek(0)
         self._taken = len(self._log.readlines())
+        self.has_returned = self._taken > 0
 
     def batch(self) -> np.ndarray:
         """Returns the tokens of the present step, `[BATCH, CONTEXT + 1]`."""

@@ -82,7 +82,7 @@ def at_target(outcomes: Outcomes, case: Case, field: str = "seconds") -> np.ndar
 
 def _label(name: str) -> str:
     program = ENTRANTS[name].program
-    label = f"{name}, AdamW" if name == program else name
+    label = name if name.endswith(", Muon") else f"{name}, AdamW"
     return f"{label} (simulated)" if program in SIMULATED else label
 
 
@@ -105,7 +105,7 @@ def table(outcomes: Outcomes) -> Table:
 
     rows = [
         (_label(name), *(cell(name, *column) for column in columns.values()))
-        for name in sorted(ENTRANTS, key=lambda name: "Muon" not in name)
+        for name in sorted(ENTRANTS, key=lambda name: not name.endswith(", Muon"))
     ]
     title = f"Time and traffic to a test loss of {TASKS[MAIN].target}"
     return Table(title, ("program", *columns), [row for row in rows if any(row[1:])])

@@ -15,6 +15,7 @@ import numpy as np
 import optax
 
 import decentral_jax as dj
+from benchmarks.race import outer_muon
 from benchmarks.race.entrants import ALONE
 from benchmarks.race.jax_model import CLIP, model_of, optimizer_of, send_less
 from benchmarks.race.task import CONTEXT, MACHINES, MOST_STEPS, Task
@@ -56,6 +57,8 @@ def _algorithm(
             outer=optax.sgd(settings["outer_rate"]),
             exchange=dj.error_feedback(codec, feedback=settings["feedback"]),
         )
+    if program == "torchft" and settings["outer"] == "muon":
+        return optax.chain(local, outer_muon.exchange(settings))
     if program == "torchft":
         names = "period", "fragments", "delay", "blend"
         outer = optax.sgd(settings["outer_rate"], settings["momentum"], nesterov=True)
@@ -69,14 +72,16 @@ def simulate(
     task: Task, program: str, settings: dict[str, Any], seed: int, dictionary: Path
 ) -> float:
     """Returns the test loss of a program whose machines wait for each other."""
-    loss = simulator(task, program, settings, dictionary)
-    return loss(settings["rate"], settings["decay"], seed)
+    return simulator(task, program, settings, dictionary)(seed)
 
 
 def simulator(
     task: Task, program: str, settings: dict[str, Any], dictionary: Path
-) -> Callable[[float, float, int], float]:
-    """Returns a function from a learning rate, a weight decay, and a seed to a loss."""
+) -> Callable[..., float]:
+    """Returns a function from a seed to a loss.
+
+    Its keywords replace learning rates and weight decays, without a new compilation.
+    """
     machines = 1 if program == ALONE else MACHINES
     count = settings.get("accumulate", 1)
     single = texts(task, dictionary)
@@ -86,19 +91,19 @@ def simulator(
         inputs, labels = single.batches(seed, count * updates)
         return np.reshape(inputs, shape), np.reshape(labels, shape)
 
-    def optimizer(
-        rate: optax.Schedule, decay: float = 0.0
-    ) -> optax.GradientTransformation:
-        return optimizer_of(rate, settings | {"decay": decay})
-
     text = single._replace(batches=accumulated)
     updates = settings["steps"] // count
+
+    def algorithm(rate: optax.Schedule, **tried: float) -> optax.GradientTransformation:
+        changed = settings | tried | {"steps": updates}
+        return _algorithm(program, changed, optimizer_of(rate, changed))
+
     described = tasks.Task(
-        model_of(task), lambda *_: text, optimizer, settings["rate"], updates, machines
+        model_of(task), lambda *_: text, algorithm, settings["rate"], updates, machines
     )
-    algorithm = functools.partial(_algorithm, program, settings | {"steps": updates})
-    train = trainer(described, tasks.Variant(program, algorithm), text)
-    return lambda rate, decay, seed: train(rate, seed, decay=decay)[0].loss
+    train = trainer(described, tasks.Variant(program, lambda tx: tx), text)
+    usual = {name: settings[name] for name in ("rate", "decay")}
+    return lambda seed, **tried: train(seed=seed, **usual | tried)[0].loss
 
 
 def sparse_megabytes(task: Task, settings: dict[str, Any]) -> float:

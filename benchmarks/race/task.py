@@ -1,6 +1,6 @@
 """What every program of the race trains. It imports neither JAX nor PyTorch."""
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 MACHINES = 8
 STEP_SECONDS = 0.1  # to which every step is padded
@@ -54,3 +54,9 @@ def rate_share(step: int, steps: int) -> float:
     rising = (step + 1) / steps / WARMUP
     falling = (1 - step / steps) / (1 - WARMUP)
     return max(min(rising, falling), 0.0)
+
+
+def outer_rate_share(steps_done: int, settings: dict[str, Any]) -> float:
+    """Returns that of an outer Muon: the inner one, amid the steps that it applies."""
+    middle = steps_done - settings["delay"] - settings["period"] // 2
+    return rate_share(max(middle, 0), settings["steps"])

@@ -87,6 +87,29 @@ class Muon(torch.optim.Optimizer):
             param.sub_(step.add_(param, alpha=group["decay"]), alpha=group["lr"])
 
 
+class OuterMuon(torch.optim.Optimizer):
+    """`benchmarks.race.outer_muon.outer_step`, for one fragment of the model."""
+
+    def __init__(self, model: Model, fragment: nn.Module, settings: dict[str, Any]):
+        super().__init__(fragment.parameters(), {"lr": settings["outer_rate"]})
+        self._kernels = {x for path, x in model.params.items() if "kernel" in path}
+        self._beta = settings["momentum"]
+        self._decay = settings["outer_decay"]
+
+    @torch.no_grad()
+    def step(self) -> None:
+        """Updates the parameters from their pseudo-gradients."""
+        [group] = self.param_groups
+        for param in group["params"]:
+            state = self.state[param]
+            state["momentum"] = self._beta * state.get("momentum", 0.0) + param.grad
+            step = param.grad + self._beta * state["momentum"]
+            if param in self._kernels:
+                step = 0.2 * max(param.shape) ** 0.5 * _orthogonalized(step)
+                step = group["lr"] * (step + self._decay * param)
+            param.sub_(step)
+
+
 def _orthogonalized(x: torch.Tensor) -> torch.Tensor:
     if x.shape[0] > x.shape[1]:
         return _orthogonalized(x.T).T

@@ -8,6 +8,7 @@ import socket
 import time
 from collections.abc import Iterator
 from datetime import timedelta
+from typing import Any
 
 import torch
 from torch import distributed, nn
@@ -15,7 +16,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 
 from benchmarks.race import task
 from benchmarks.race.machine import Machine
-from benchmarks.race.torch_model import Model, optimizer_of, update
+from benchmarks.race.torch_model import Model, OuterMuon, optimizer_of, update
 
 PORT = 29_783
 PATIENCE = 5.0  # seconds for which the others wait for a machine that has died
@@ -115,15 +116,7 @@ def streaming_diloco(machine: Machine) -> None:
         hostname=name,
     )
     fragments = _fragments(model, settings["fragments"])
-    outer = [
-        torch.optim.SGD(
-            fragment.parameters(),
-            settings["outer_rate"],
-            settings["momentum"],
-            nesterov=True,
-        )
-        for fragment in fragments
-    ]
+    outer = [_outer_optimizer(model, fragment, settings) for fragment in fragments]
     diloco = DiLoCo(
         manager,
         fragments,
@@ -135,9 +128,15 @@ def streaming_diloco(machine: Machine) -> None:
         fragment_update_alpha=settings["blend"],
     )
     stride = settings["period"] // len(fragments)
+    if not machine.has_returned:
+        _connect(manager, len(machine.addresses), fragments[0])
     machine.wait_for_start()
     with diloco:
         while (first := stride * manager.current_step()) < settings["steps"]:
+            if settings["outer"] == "muon":
+                [group] = outer[manager.current_step() % len(outer)].param_groups
+                share = task.outer_rate_share(first + stride, settings)
+                group["lr"] = settings["outer_rate"] * share
             for step in range(first, first + stride, machine.slowness):
                 model(machine.batch()).backward()
                 update(optimizer, machine.rate(step))
@@ -147,6 +146,31 @@ def streaming_diloco(machine: Machine) -> None:
     manager.shutdown(wait=False)
     if lighthouse:
         lighthouse.shutdown()
+
+
+def _outer_optimizer(
+    model: Model, fragment: nn.Module, settings: dict[str, Any]
+) -> torch.optim.Optimizer:
+    if settings["outer"] == "muon":
+        return OuterMuon(model, fragment, settings)
+    return torch.optim.SGD(
+        fragment.parameters(),
+        settings["outer_rate"],
+        settings["momentum"],
+        nesterov=True,
+    )
+
+
+def _connect(manager: Any, machines: int, fragment: nn.Module) -> None:
+    """Opens torchft's connections with an all-reduce of zeros, and commits no step."""
+    deadline = time.monotonic() + LONGEST_WAIT.total_seconds()
+    while time.monotonic() < deadline:
+        manager.start_quorum(timeout=LONGEST_WAIT)
+        if manager.num_participants() == machines:
+            size = sum(x.numel() for x in fragment.parameters())
+            manager.allreduce(torch.zeros(size)).wait()
+            return
+    raise TimeoutError("the other machines have not joined the quorum")
 
 
 def _fragments(model: Model, count: int) -> list[nn.Module]:

@@ -16,7 +16,7 @@ class Trial(NamedTuple):
     name: str
     link: str
     steps: int
-    rate: float
+    rate: float  # this and the next are the settings that `Entrant.tunes` names
     decay: float
     loss: float
 
@@ -42,7 +42,8 @@ def tuned(name: str, condition: str) -> dict[str, Any]:
     if tried := own or of(name, "distant"):
         best = min(tried, key=lambda trial: trial.loss)
         steps = best.steps * TASKS[MAIN].length_factor(best.loss)
-        settings |= {"steps": steps, "rate": best.rate, "decay": best.decay}
+        rate, decay = entrant.tunes
+        settings |= {"steps": steps, rate: best.rate, decay: best.decay}
     if not own:
         settings |= getattr(entrant, condition) or {}
     return with_steps(settings, settings["steps"])

@@ -30,19 +30,21 @@ def best_of_three(loss: Callable[[float], float], first: float, factor: float) -
 
 def tune(name: str, link: str, dictionary: Path) -> None:
     """Runs and stores those of an entrant's five trials that are missing."""
-    settings = ENTRANTS[name].settings_for(link)
-    train = simulator(TASKS[MAIN], ENTRANTS[name].program, settings, dictionary)
+    entrant = ENTRANTS[name]
+    settings = entrant.settings_for(link)
+    train = simulator(TASKS[MAIN], entrant.program, settings, dictionary)
     losses = {(x.rate, x.decay): x.loss for x in trials.of(name, link)}
 
     def loss(rate: float, decay: float) -> float:
         if (rate, decay) not in losses:
-            found = losses[rate, decay] = round(train(rate, decay, TUNING_SEED), 4)
+            tried = dict(zip(entrant.tunes, (rate, decay), strict=True))
+            found = losses[rate, decay] = round(train(TUNING_SEED, **tried), 4)
             trial = trials.Trial(name, link, settings["steps"], rate, decay, found)
             trials.add(trial)
             print(trial, flush=True)
         return losses[rate, decay]
 
-    rate, decay = settings["rate"], settings["decay"]
+    rate, decay = (settings[x] for x in entrant.tunes)
     rate = best_of_three(functools.partial(loss, decay=decay), rate, RATE_FACTOR)
     best_of_three(functools.partial(loss, rate), decay, DECAY_FACTOR)
 
