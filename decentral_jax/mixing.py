@@ -223,7 +223,8 @@ def accelerated_mix(
       True
 
     References:
-      Lu & De Sa, "Optimal Complexity in Decentralized Training", ICML 2021, Alg. 3;
+      Lu & De Sa, "Decentralized Learning: Theoretical Optimality and Practical
+      Improvements", JMLR 2023, Algorithm 3;
       Liu & Morse, "Accelerated linear iterations for distributed averaging", 2011.
     """
     rounds = check_int("rounds", rounds, 1)

@@ -137,8 +137,8 @@ def detached_sgd(
 
     References:
       Xu & Huang, "Detached Error Feedback", ICML 2022,
-      https://arxiv.org/abs/2004.05298. We matched the two names to the models by the
-      abstract, the authors' program, and measurements, without the paper's full text.
+      https://arxiv.org/abs/2004.05298. :doc:`/papers/def` says how we matched the two
+      names to the models.
 
     Example:
       >>> import decentral_jax as dj, optax

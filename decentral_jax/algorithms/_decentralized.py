@@ -226,8 +226,9 @@ def detag(
       axis_name: Name of the worker axis.
 
     References:
-      Lu & De Sa, "Optimal Complexity in Decentralized Training", ICML 2021,
-      Algorithm 2, https://arxiv.org/abs/2006.08085.
+      Lu & De Sa, "Decentralized Learning: Theoretical Optimality and Practical
+      Improvements", JMLR 2023, Algorithm 2,
+      https://jmlr.org/papers/v24/22-0044.html.
 
     Example:
       >>> import decentral_jax as dj
@@ -277,8 +278,9 @@ def defacto(
       axis_name: Name of the worker axis.
 
     References:
-      Lu & De Sa, "Optimal Complexity in Decentralized Training", ICML 2021,
-      https://arxiv.org/abs/2006.08085.
+      Lu & De Sa, "Decentralized Learning: Theoretical Optimality and Practical
+      Improvements", JMLR 2023, Algorithm 1,
+      https://jmlr.org/papers/v24/22-0044.html.
 
     Example:
       >>> import decentral_jax as dj

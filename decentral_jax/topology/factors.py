@@ -1,7 +1,7 @@
 """Computing the exact mean with several gossip rounds.
 
 The factors are sparse matrices that respect the graph and whose product is `11^T / n`.
-DeFacto (Lu & De Sa, ICML 2021) builds its optimal algorithm on them.
+DeFacto (Lu & De Sa, JMLR 2023) builds its optimal algorithm on them.
 """
 
 import numpy as np

@@ -65,8 +65,8 @@ def exact_phases(
     rounding errors; see :doc:`/reference/optimizers`.
 
     References:
-      Lu & De Sa, "Optimal Complexity in Decentralized Training", ICML 2021,
-      Algorithm 1.
+      Lu & De Sa, "Decentralized Learning: Theoretical Optimality and Practical
+      Improvements", JMLR 2023, Algorithm 1.
 
     Example:
       >>> import decentral_jax as dj, optax

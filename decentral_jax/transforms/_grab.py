@@ -139,7 +139,8 @@ def pair_balance(
 
     References:
       Cooper et al., "Coordinating Distributed Example Orders for Provably Accelerated
-      Training", NeurIPS 2023, Algorithm 2 (PairBalance).
+      Training", NeurIPS 2023, Algorithm 2 (PairBalance), with the greedy signs of
+      Algorithm 6.
 
     Example:
       >>> import decentral_jax as dj, optax
@@ -185,8 +186,8 @@ def d_grab(
 
     References:
       Cooper et al., "Coordinating Distributed Example Orders for Provably Accelerated
-      Training", NeurIPS 2023, Algorithm 3 (CD-GraB),
-      https://arxiv.org/abs/2302.00845.
+      Training", NeurIPS 2023, Algorithms 3 and 4 (CD-GraB), with the greedy signs of
+      Algorithm 6, https://arxiv.org/abs/2302.00845.
 
     Example:
       >>> import decentral_jax as dj, optax

@@ -207,8 +207,8 @@ def accelerated_tracking(
     `wire_dtype`.
 
     References:
-      Lu & De Sa, "Optimal Complexity in Decentralized Training", ICML 2021, Algorithms
-      2-3.
+      Lu & De Sa, "Decentralized Learning: Theoretical Optimality and Practical
+      Improvements", JMLR 2023, Algorithms 2 and 3.
 
     Example:
       >>> import decentral_jax as dj, optax

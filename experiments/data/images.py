@@ -131,8 +131,8 @@ def partition(
 ) -> np.ndarray:
     """Partitions examples among workers, from sorted by label to uniformly random.
 
-    The partition follows Lu & De Sa (Optimal Complexity in Decentralized Training, ICML
-    2021): sort the examples by label, shuffle the first `shuffled` percent of the
+    The partition follows Lu & De Sa ("Decentralized Learning", JMLR 2023, Section
+    7.1): sort the examples by label, shuffle the first `shuffled` percent of the
     sorted examples, and cut the result into consecutive parts of equal size. If
     `0 < shuffled < 100`, only the examples with the lowest labels are shuffled: the
     first workers get mixed classes, and each of the last workers gets one or two

@@ -1,10 +1,10 @@
-"""The central claim of "Optimal Complexity in Decentralized Training" (ICML 2021).
+"""The central claim of DeTAG's paper (Lu & De Sa, JMLR 2023).
 
 On the hardest non-convex problem, the iterations to a fixed gradient norm are at least
 the sum of two terms. The noise term depends on the total batch size, but not on the
 graph. The communication term grows like the diameter of the graph, and for gossip like
-`gap^(-1/2)`. The claim is that DeFacto attains this bound, that DeTAG attains it up to
-a logarithm, and that the guarantees of D-PSGD, D2, and DSGT fall short of it.
+`gap^(-1/2)`. The claim is that DeFacto attains the first bound, that DeTAG attains the
+second up to a logarithm, and that the guarantees of D-PSGD, D2, and DSGT fall short.
 
 Two families of graphs have the same spectral gaps:
 

@@ -87,7 +87,7 @@ def pair_balance(order, G):
 def d_grab(orders, G):
     """All workers' next orders by CD-GraB, one running sum for all of them.
 
-    Cooper et al., NeurIPS 2023, Algorithms 2 and 3. Like `pair_balance`, but each pair
+    Cooper et al., NeurIPS 2023, Algorithms 3 and 4. Like `pair_balance`, but each pair
     of positions processes the workers j = 0..m-1 in sequence with the same r. Every
     worker has its own next order.
 

@@ -93,7 +93,7 @@ def momentum_of_gossip(W):
     """eta = (1 - sqrt(1 - lambda^2)) / (1 + sqrt(1 - lambda^2)).
 
     lambda = max(|lambda_2|, |lambda_n|), for the ordered eigenvalues of W with
-    lambda_1 = 1. Lu and De Sa, ICML 2021, Algorithm 3.
+    lambda_1 = 1. Lu and De Sa, JMLR 2023, Algorithm 3.
     """
     eigenvalues = np.linalg.eigvalsh(W)  # ascending
     lambda_ = max(abs(eigenvalues[-2]), abs(eigenvalues[0]))
@@ -102,7 +102,7 @@ def momentum_of_gossip(W):
 
 
 def accelerated_gossip(W, z, rounds):
-    """Accelerated gossip, Lu and De Sa, ICML 2021, Algorithm 3 (Liu and Morse 2011).
+    """Accelerated gossip, Lu and De Sa, JMLR 2023, Algorithm 3 (Liu and Morse 2011).
 
     z_{r+1} = (1 + eta) W z_r - eta z_{r-1} for r = 0..rounds-1, z_{-1} = z_0.
 
@@ -131,7 +131,7 @@ class Phases(NamedTuple):
 
 
 def detag_phases(grad_fn, x0, W, learning_rate, phases, rounds, momentum=0.0):
-    """DeTAG, Lu and De Sa, ICML 2021, Algorithm 2, with one entry per phase.
+    """DeTAG, Lu and De Sa, JMLR 2023, Algorithm 2, with one entry per phase.
 
     Phase k, with gbar_{-1} = 0, y_0 = 0, v_{-1} = 0:
       gbar_k  = (1/R) sum_{r<R} g(x_k; iteration kR + r)
@@ -164,7 +164,7 @@ def detag_phases(grad_fn, x0, W, learning_rate, phases, rounds, momentum=0.0):
 
 
 def detag(grad_fn, x0, W, learning_rate, steps, rounds, momentum=0.0):
-    """DeTAG, Lu and De Sa, ICML 2021, Algorithm 2, with one entry per iteration.
+    """DeTAG, Lu and De Sa, JMLR 2023, Algorithm 2, with one entry per iteration.
 
     Args:
       grad_fn: (t, i, x) -> worker i's stochastic gradient of iteration t at x.
@@ -183,7 +183,7 @@ def detag(grad_fn, x0, W, learning_rate, steps, rounds, momentum=0.0):
 
 
 def defacto(grad_fn, x0, factors, learning_rate, steps, rounds):
-    """DeFacto, Lu and De Sa, ICML 2021, Algorithm 1.
+    """DeFacto, Lu and De Sa, JMLR 2023, Algorithm 1.
 
     Phase k: `rounds` iterations average the gradients at x_k. Then len(factors)
     iterations each apply one factor to this average and do not use their gradients.
