@@ -59,7 +59,9 @@ def train(number: int, address: str, logs: Path) -> None:
         (logs / site.name).open("w", 1) as log,
     ):
         params, rng = site.params, np.random.default_rng(site.seed)
-        batches = site.batches(data.map(_slowly), BATCH_SIZES[number], epochs=1)
+        batches = site.batches(
+            data.map(_slowly), BATCH_SIZES[number], epochs=1, threads=16
+        )
         for taken, batch in enumerate(batches, 1):
             print(*batch, file=log)
             hangs = (address, number, taken) == (FORK, HUNG_SITE, HUNG_STEP)

@@ -1,17 +1,30 @@
 """A property that a released class can gain without breaking its subclasses."""
 
-from collections.abc import Callable
-from typing import Any, Generic, TypeVar
-
-Value = TypeVar("Value")
+from typing import Any
 
 
-class assignable_property(Generic[Value]):
-    """Like `property`, but an attribute that a program assigns takes its place."""
+class assignable_property(property):
+    """A `property` whose place an assigned attribute takes, unless it has a setter."""
 
-    def __init__(self, getter: Callable[[Any], Value]):
-        self.fget = getter
-        self.__doc__ = getter.__doc__
+    @property
+    def _name(self) -> str:
+        return getattr(self.fget, "__name__", "")
 
-    def __get__(self, instance: Any, owner: type | None = None) -> Value:
-        return self if instance is None else self.fget(instance)  # type: ignore
+    def __get__(self, instance: Any, owner: type | None = None) -> Any:
+        # An override that calls `super()` asks for the computed value.
+        is_direct = getattr(type(instance), self._name, None) is self
+        if is_direct and self.fset is None and self._name in vars(instance):
+            return vars(instance)[self._name]
+        return super().__get__(instance, owner)
+
+    def __set__(self, instance: Any, value: Any) -> None:
+        if self.fset is None:
+            vars(instance)[self._name] = value
+        else:
+            self.fset(instance, value)
+
+    def __delete__(self, instance: Any) -> None:
+        if self.fdel is None and self._name in vars(instance):
+            del vars(instance)[self._name]
+        else:
+            super().__delete__(instance)

@@ -5,7 +5,7 @@ versions must agree on these orders.
 """
 
 import concurrent.futures
-import contextlib
+import functools
 import hashlib
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -17,21 +17,32 @@ from decentral_jax._core.numbers import PyTree
 from decentral_jax.data._loader import as_examples
 from decentral_jax.sites._protocol._spans import Spans
 
-GRAIN_THREADS = 16  # as Grain's own iterator has
 ROUNDS = 6  # of the cipher
 MULTIPLIERS = np.uint64(0xBF58476D1CE4E5B9), np.uint64(0x94D049BB133111EB)
+
+
+class Order(NamedTuple):
+    """What determines the order of a run's examples."""
+
+    seed: str
+    reshuffles: bool  # see `Division`
 
 
 class Examples(NamedTuple):
     """Data with an index."""
 
     count: int
-    batch: Callable[[np.ndarray], PyTree]  # takes a result of `numbers_at`
-    allows_threads: bool = False  # whether another thread may call that
+    # Takes a result of `numbers_at`, and `Order.reshuffles`.
+    batch: Callable[[np.ndarray, bool], PyTree]
 
     @classmethod
-    def of(cls, data: Any) -> "Examples":
-        """Takes a tree of arrays, or a source of single examples."""
+    def of(cls, data: Any, threads: int = 0, repeat: bool = False) -> "Examples":
+        """Takes these arguments of `Site.batches`."""
+        if repeat and not _is_grain(data):
+            raise TypeError(
+                f"repeat=True needs a MapDataset of Grain, got a {type(data).__name__}:"
+                " leave it out, and pass the number of passes as epochs."
+            )
         if isinstance(data, list):
             raise TypeError(
                 "data must not be a list, which could hold examples or arrays of them: "
@@ -41,7 +52,7 @@ class Examples(NamedTuple):
         if is_tree or isinstance(data, np.ndarray | jax.Array):
             arrays, count = as_examples(data)
             return cls(
-                count, lambda rows: jax.tree.map(lambda x: x[rows % count], arrays)
+                count, lambda rows, _: jax.tree.map(lambda x: x[rows % count], arrays)
             )
         has_index = hasattr(data, "__len__") and hasattr(data, "__getitem__")
         if not has_index or isinstance(data, str | bytes | Mapping):
@@ -50,13 +61,23 @@ class Examples(NamedTuple):
                 "pass arrays, or a source such as a MapDataset of Grain."
             )
         count = len(data)
-        if _is_grain(data):
-            return cls(count, lambda rows: _read_grain(data, rows), allows_threads=True)
-        # Other sources, such as a connection to a database, may not bear threads.
-        return cls(
-            count,
-            lambda rows: _stacked([_read(data, k % count) for k in rows.tolist()]),
-        )
+
+        @functools.lru_cache(4)
+        def source_of(epoch: int, reshuffles: bool) -> Any:
+            if not _is_grain(data):
+                return data
+            from decentral_jax.sites import _grain  # Grain is optional.
+
+            return _grain.in_epoch(data, epoch, reshuffles)
+
+        def batch(numbers: np.ndarray, reshuffles: bool) -> PyTree:
+            def example(number: int) -> Any:
+                epoch, index = (0, number) if repeat else divmod(number, count)
+                return _read(source_of(epoch, reshuffles), index)
+
+            return _stacked(_mapped(example, numbers, threads))
+
+        return cls(count, batch)
 
 
 def _is_grain(data: Any) -> bool:
@@ -66,24 +87,15 @@ def _is_grain(data: Any) -> bool:
     )
 
 
-def _read_grain(data: Any, numbers: np.ndarray) -> PyTree:
-    def example(number: int) -> Any:
-        # An index beyond the length gives new random numbers, as in Grain's `repeat`.
-        with contextlib.suppress(IndexError):  # A user's subclass may not take it.
-            return _read(data, number)
-        return _read(data, number % len(data))
-
+def _mapped(example: Callable[[int], Any], numbers: np.ndarray, threads: int) -> list:
     def examples(group: np.ndarray) -> list[Any]:
         return [example(number) for number in group.tolist()]
 
-    groups = np.array_split(numbers, min(len(numbers), GRAIN_THREADS))
-    # A source may refuse other threads, as SQLite does. Lasting errors recur below.
-    with (
-        contextlib.suppress(Exception),
-        concurrent.futures.ThreadPoolExecutor(GRAIN_THREADS) as threads,
-    ):
-        return _stacked([x for read in threads.map(examples, groups) for x in read])
-    return _stacked(examples(numbers))
+    if threads <= 1:
+        return examples(numbers)
+    groups = np.array_split(numbers, min(len(numbers), threads))
+    with concurrent.futures.ThreadPoolExecutor(threads) as pool:
+        return [x for read in pool.map(examples, groups) for x in read]
 
 
 def _read(data: Any, index: int) -> Any:

@@ -41,6 +41,7 @@ The field "begun_by" of a manifest, if it is there, tells equal runs apart.
 
 If "outer" is "flat", `_arrays._bands` divides the model, and the format is at least 3.
 It is 4 if "streaming" has a "tile_width", or if "origin" has "data" to continue.
+It is 5 if "streaming" has "tables".
 A run has format 1 if it has a period, and none of the fields in `FIELDS_OF_FORMAT_2`.
 The untrained leaves are one further section of the first model and of each snapshot.
 """
@@ -53,7 +54,7 @@ from decentral_jax._core import bounded_json
 from decentral_jax._core.bounded_json import KIB, MIB, LimitError
 from decentral_jax.sites._protocol._requests import Oversized
 
-FORMATS = 1, 2, 3, 4
+FORMATS = 1, 2, 3, 4, 5
 FIELDS_OF_FORMAT_2 = "streaming", "untrained", "must_match", "origin"  # in a manifest
 MANIFEST = "manifest.json"
 MANIFEST_COPY = "manifest.copy"

@@ -109,7 +109,7 @@ def checked(manifest: Settings) -> Settings:
         ),
         "untrained": lambda x: x is None or _are_untrained(x),
         "streaming": lambda x: (
-            manifest["period"] is not None or _are_numbers(x, manifest["outer"])
+            manifest["period"] is not None or _are_numbers(x, manifest)
         ),
         "origin": lambda x: "origin" not in manifest or _is_origin(x),
         "first": lambda x: _covers_leaves(x, manifest),
@@ -162,8 +162,9 @@ def _are_untrained(likes: Any) -> bool:
     return _are_likes(likes) and sum(map(nbytes, likes.values())) <= limit
 
 
-def _are_numbers(streaming: Any, outer: str) -> bool:
-    sizes, rule = Sizes(**streaming["sizes"]), _rule_of(outer)(**streaming["rule"])
+def _are_numbers(streaming: Any, manifest: Settings) -> bool:
+    sizes = Sizes(**streaming["sizes"])
+    rule = _rule_of(manifest["outer"])(**streaming["rule"])
     if isinstance(rule, flat_rule.Rule) and rule.iterations not in range(
         MOST_ITERATIONS
     ):
@@ -172,6 +173,9 @@ def _are_numbers(streaming: Any, outer: str) -> bool:
     if not (_is_size(width) and 0 < width <= MOST_COLUMNS):
         return False
     if not _is_count_or_none(streaming.get("request_bytes")):
+        return False
+    tables = streaming.get("tables", ())
+    if not all(_is_size(leaf) and leaf < len(manifest["leaves"]) for leaf in tables):
         return False
     are_sizes = all(_is_size(x) and 0 < x <= LARGEST_SIZE for x in sizes)
     return are_sizes and all(0 < x < math.inf for x in rule)

@@ -25,7 +25,7 @@ from decentral_jax._core.properties import assignable_property
 from decentral_jax.sites import _mistakes, _schedules, _settings
 from decentral_jax.sites._arrays import _host, _plain_model
 from decentral_jax.sites._batches import Batches
-from decentral_jax.sites._examples import Examples, numbers_at
+from decentral_jax.sites._examples import Examples, Order, numbers_at
 from decentral_jax.sites._periodic._background import PeriodicBackground
 from decentral_jax.sites._periodic._exchange import Period
 from decentral_jax.sites._plan import checked_cap
@@ -272,7 +272,13 @@ class Site:
         return {"step": self.step, "round": self.round, **numbers}
 
     def batches(
-        self, data: Any, batch_size: int, *, epochs: int | None = None
+        self,
+        data: Any,
+        batch_size: int,
+        *,
+        epochs: int | None = None,
+        threads: int = 0,
+        repeat: bool = False,
     ) -> Iterator[PyTree]:
         """Yields this site's batches of data that all sites share, until the run ends.
 
@@ -284,12 +290,17 @@ class Site:
         Args:
           data: Arrays `[examples, ...]`, alone or in a tuple or a dictionary; they may
             be memory-mapped. Or a source of single examples with a length and an index,
-            such as a `MapDataset` of Grain, which is read ahead in threads. All sites
-            must pass the same examples in the same order, and the same `epochs`.
+            such as a `MapDataset` of Grain, whose `random_map` gets new numbers in each
+            pass. All sites must pass the same examples in the same order, and the same
+            `epochs` and `repeat`.
           batch_size: Number of examples in each step of this site.
           epochs: Number of passes, by all sites together, with which the run ends.
             `Site.step` then says how far they are: it reaches `num_steps` with the last
             batch. Without `epochs`, the passes go on until the step is `num_steps`.
+          threads: Number of threads that read the next batch during a step, if `data`
+            is thread-safe. With 0, your loop's thread reads each batch when it is due.
+          repeat: Whether the passes are those of Grain's `data.repeat()`, whose indices
+            go on beyond `len(data)`. Later passes may then have other examples.
 
         Returns:
           An iterator over pytrees of NumPy arrays `[batch_size, ...]`. In a site of
@@ -306,7 +317,8 @@ class Site:
                 "site.batches needs sites that pace themselves: leave out the period, "
                 "or draw the batches with site.seed."
             )
-        examples = Examples.of(data)
+        threads = check_int("threads", threads, minimum=0)
+        examples = Examples.of(data, threads, check_bool("repeat", repeat))
         passes = Passes(
             check_int("the length of data", examples.count, minimum=1),
             check_int("batch_size", batch_size, minimum=1),
@@ -318,11 +330,12 @@ class Site:
                 "passes as epochs, and loop over site.batches once."
             )
 
-        def read(seed: str, places: Spans) -> PyTree:
-            return examples.batch(numbers_at(places, examples.count, seed))
+        def read(order: Order, places: Spans) -> PyTree:
+            numbers = numbers_at(places, examples.count, order.seed)
+            return examples.batch(numbers, order.reshuffles)
 
         keys = self._batch_keys(self._exchange, passes)
-        return Batches(keys, read, examples.allows_threads)
+        return Batches(keys, read, reads_ahead=threads > 0)
 
     def align(self, opt_state: PyTree) -> PyTree:
         """Returns a state of an optax optimizer whose schedules are at `Site.step`.
@@ -478,12 +491,12 @@ class Site:
 
     def _batch_keys(
         self, stream: Stream, passes: Passes
-    ) -> Generator[tuple[str, Spans], bool | None, None]:
-        """Yields the run's seed and the next batch; again if it could not be read."""
-        seed = stream.begin_reading(passes)
+    ) -> Generator[tuple[Order, Spans], bool | None, None]:
+        """Yields the run's order and the next batch; again if it could not be read."""
+        order = Order(*stream.begin_reading(passes))
         while (batch := stream.pacing.batch) is not None:
             self._has_given_batch = True
-            has_failed = yield seed, from_ends(batch)
+            has_failed = yield order, from_ends(batch)
             if self._has_given_batch and not has_failed:
                 raise RuntimeError(
                     "a batch counts only with its step, so call site.sync before you "

@@ -1,11 +1,9 @@
 """`Site.batches`: every example once, and a run that ends with its data."""
 
 import collections
-import contextlib
 import functools
 import itertools
 import json
-import sqlite3
 import subprocess
 import sys
 import threading
@@ -207,7 +205,7 @@ def test_sources_and_trees_give_the_same_batches(tmp_path):
     arrays = {"tokens": np.load(tmp_path / "tokens.npy", "r"), "label": labels}
     for data in arrays, grain.MapDataset.source(examples):
         source = _examples.Examples.of(data)
-        batch = source.batch(np.array([5, 2]))
+        batch = source.batch(np.array([5, 2]), True)
         assert (source.count, batch["label"].tolist()) == (8, [5, 2])
         np.testing.assert_array_equal(batch["tokens"], tokens[[5, 2]])
 
@@ -226,7 +224,7 @@ def test_sources_and_trees_give_the_same_batches(tmp_path):
 )
 def test_bad_data(data, message):
     with pytest.raises((TypeError, ValueError), match=message):
-        _examples.Examples.of(data).batch(np.arange(2))
+        _examples.Examples.of(data).batch(np.arange(2), True)
 
 
 @pytest.mark.parametrize(
@@ -337,7 +335,7 @@ def test_a_dataset_of_grain_is_read_in_threads_during_the_step(tmp_path):
         return example
 
     with Site(ZEROS, tmp_path) as site:
-        batches = site.batches(grain.MapDataset.range(20).map(slowly), 2)
+        batches = site.batches(grain.MapDataset.range(20).map(slowly), 2, threads=2)
         next(batches)
         wait_for(lambda: len(read) == 4)
         site.sync(site.params)
@@ -346,16 +344,15 @@ def test_a_dataset_of_grain_is_read_in_threads_during_the_step(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_dataset_of_grain_that_refuses_threads_is_read_in_the_loop(tmp_path):
+def test_by_default_only_the_loop_reads_and_only_what_is_due(tmp_path):
     grain = pytest.importorskip("grain")
-    database = sqlite3.connect(":memory:")
-
-    def look_up(index):
-        return database.execute("select ?", [index]).fetchone()[0]
-
-    data = grain.MapDataset.range(8).map(look_up)
-    with contextlib.closing(database), Site(ZEROS, tmp_path) as site:
+    readers = []
+    data = grain.MapDataset.range(8).map(
+        lambda x: readers.append(threading.current_thread()) or x
+    )
+    with Site(ZEROS, tmp_path) as site:
         assert sorted(read_some(site, data, 2, None, epochs=1)) == [*range(8)]
+    assert readers == [threading.current_thread()] * 8
 
 
 @pytest.mark.slow

@@ -1,14 +1,20 @@
 """How simulated sites divide their data, and when their rounds pause."""
 
 import collections
+import contextlib
+import inspect
+import itertools
 import statistics
+import types
 
 import pytest
 
 from decentral_jax.sites import _files as files
 from decentral_jax.sites._protocol import _claims, _pace
-from decentral_jax.sites._protocol._division import Passes
+from decentral_jax.sites._protocol._division import Division, Passes
+from decentral_jax.sites._protocol._ledger import Ledger
 from decentral_jax.sites._protocol._requests import Sleep
+from decentral_jax.sites._protocol._stock import Stock
 from tests.support.sites.simulation import Faults, contributors, records
 from tests.support.sites.streaming import StreamingWorld
 
@@ -196,3 +202,25 @@ def test_claims_become_rare_in_a_long_run(monkeypatch):
     world.add("a")
     world.run()
     assert counts[599] - counts[499] < counts[100] / 5
+
+
+def test_the_loop_may_measure_its_first_step_between_any_two_reads():
+    class FirstStep:
+        def __init__(self, reads):
+            self.values = itertools.chain([0.0] * reads, itertools.repeat(0.1))
+
+        value = property(lambda self: next(self.values))
+
+    properties = inspect.getmembers(_claims.Claims, lambda x: isinstance(x, property))
+    for (name, _), reads in itertools.product(properties, range(8)):
+        claims = _claims.Claims(
+            types.SimpleNamespace(site="a", progress={}),
+            Stock(2, contextlib.nullcontext()),
+            Ledger(1, contextlib.nullcontext()),
+            Division(Passes(100, 2, 1), 0, 0, [], {}),
+            FirstStep(reads),
+            poll=1.0,
+            troubles=None,
+        )
+        getattr(claims, name)
+        assert claims._wanted > 0

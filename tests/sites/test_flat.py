@@ -73,6 +73,7 @@ def test_rounds_follow_the_reference(shape, is_merged, monkeypatch):
     steps, weights = 20, np.array([1.0, 2.0, 1.0, 4.0])
     likes = {"x": {"shape": list(shape), "dtype": "float32"}}
     settings = _settings.new_settings(likes, None, None, 200, "flat", None, {})
+    settings["streaming"].pop("tables", None)  # as in format 4
     model, rng = _settings.new_model(settings), np.random.default_rng(0)
     [fragment], common = model.fragments, rng.normal(size=shape).astype("float32")
     model.set_leaf(0, common)
@@ -122,6 +123,37 @@ def test_rounds_follow_the_reference(shape, is_merged, monkeypatch):
         assert np.quantile(errors, 0.99) < 3e-3
 
 
+@pytest.mark.parametrize(
+    "shape", [(512, 16), (64, 1), (64, 40), (4, 128, 8), (26, 100, 16), (128, 2, 4)]
+)
+def test_unused_rows_of_a_table_only_decay(shape):
+    likes = {"x": {"shape": list(shape), "dtype": "float32"}}
+    settings = _settings.new_settings(likes, None, None, 200, "flat", None, {})
+    assert ("tables" in settings["streaming"]) == (shape != (64, 40))
+    model = _settings.new_model(settings)
+    start, *noises = np.random.default_rng(0).standard_normal((3, *shape), "float32")
+    model.set_leaf(0, start)
+    for number, fragment in enumerate(model.fragments):
+        bodies = []
+        for noise in noises:
+            noise[..., 1::2, :] = 0
+            own = 0.9 * start + 0.1 * noise
+            offer = OwnFragments(model).begin(number)
+            for slab in fragment.layout.slabs:
+                offer.set_slab(slab, own[slab.start : slab.stop])
+            bodies.append(offer.compress(0)[0])
+        mean = fragment.new_mean(np.ones(2))
+        mean.add(0, bodies)
+        fragment.apply([Change("", "", 20, 20, 1.0, 0.0, {})] * 2, mean, 20)
+    unused = np.s_[..., 1::2, :]
+    np.testing.assert_allclose(model.leaf(0)[unused], 0.9 * start[unused], rtol=2e-3)
+
+
+def test_kernels_and_heads_keep_the_tiles_of_format_4():
+    shapes = [(128, 64, 3, 3), (64, 1, 3, 3), (128, 64, 3), (768, 12, 64), (768,)]
+    assert "tables" not in _bands.flat_numbers(shapes, None)
+
+
 @pytest.mark.slow
 def test_sites_train_one_model_that_readers_replay(tmp_path, capsys):
     target = np.random.default_rng(0).normal(size=(2, 32, 8)).astype("float32")
@@ -139,7 +171,7 @@ def test_sites_train_one_model_that_readers_replay(tmp_path, capsys):
     first, *others = in_threads(train, 3)
     np.testing.assert_array_equal(others, [first] * 2)
     assert np.linalg.norm(first - target) < 0.4 * np.linalg.norm(target)
-    assert json.loads((tmp_path / "manifest.json").read_text())["format"] == 4
+    assert json.loads((tmp_path / "manifest.json").read_text())["format"] == 5
     for snapshot in tmp_path.glob("snapshots/*"):
         snapshot.unlink()
     np.testing.assert_allclose(dj.sites.load(tmp_path, like=start), first, atol=1e-5)

@@ -1,7 +1,8 @@
-"""How a model is divided for the flat rule. This is part of the formats 3 and 4.
+"""How a model is divided for the flat rule. This is part of the formats 3 to 5.
 
 Slabs, fragments, parts, and sections are as in `_fragments`. But nothing cuts a tile.
 The tiles are those of `_rules.even_tiles`, or in format 3, those of `_rules.tiles`.
+Format 5 has the latter for the leaves that its manifest lists as "tables".
 
 - A *band* is the tiles of a matrix that have the same rows. It is stored row by row,
   with the zeros that fill its tiles. Rows are those of the leaf, also if its tiles are
@@ -30,6 +31,8 @@ from decentral_jax.sites._arrays._fragments import (
     into_parts,
     sizes_for,
 )
+
+NARROWEST_STACKED_TABLE = 8
 
 
 class Band(NamedTuple):
@@ -107,24 +110,47 @@ def flat_numbers(
     shapes: Sequence[Sequence[int]], request_bytes: int | None
 ) -> dict[str, Any]:
     """Returns the field "streaming" of the manifest of a new run."""
-    return {
+    numbers = {
         "sizes": sizes_for(shapes, request_bytes)._asdict(),
         "rule": Rule()._asdict(),
         "tile_width": tile_width([Matrices.of(x) for x in shapes if math.prod(x)]),
         "request_bytes": request_bytes,
     }
+    tables = [leaf for leaf, shape in enumerate(shapes) if _needs_own_rows(shape)]
+    return numbers | {"tables": tables} if tables else numbers
+
+
+def _needs_own_rows(shape: Sequence[int]) -> bool:
+    """Returns whether a leaf may hold tables, whose rows even tiles would mix.
+
+    Unused rows would then get the compression errors of the used ones.
+    """
+    if not math.prod(shape) or len(shape) not in (2, 3):
+        return False
+    matrices = Matrices.of(shape)
+    if matrices.is_transposed:
+        return True
+    # Not the heads of attention, nor the positions of a kernel.
+    is_tall = shape[-2] > shape[-1] >= NARROWEST_STACKED_TABLE
+    return matrices.columns != shape[-1] and (len(shape) == 2 or is_tall)
 
 
 def divide(
-    shapes: Sequence[Sequence[int]], sizes: Sizes, width: int | None
+    shapes: Sequence[Sequence[int]],
+    sizes: Sizes,
+    width: int | None,
+    tables: Sequence[int] = (),
 ) -> list[BandLayout]:
     """Returns the fragments of leaves; a small model may have fewer than planned.
 
-    `width` is that of all tiles, and None in format 3.
+    `width` is that of all tiles but those of `tables`, and None in format 3.
     """
+    widths = [width] * len(shapes)
+    for leaf in tables:
+        widths[leaf] = None
     by_fragment = collections.defaultdict(list)
     entries = collections.Counter()  # by the shape of a band
-    for number, slab in _slabs([tuple(x) for x in shapes], sizes, width):
+    for number, slab in _slabs([tuple(x) for x in shapes], sizes, widths):
         by_fragment[number].append(slab)
         entries[slab.band] += slab.size
     counts = {
@@ -150,14 +176,14 @@ def _cut(shape: tuple[int, ...], width: int | None) -> tuple[Tiling, Band]:
 
 
 def _slabs(
-    shapes: list[tuple[int, ...]], sizes: Sizes, width: int | None
+    shapes: list[tuple[int, ...]], sizes: Sizes, widths: list[int | None]
 ) -> Iterator[tuple[int, BandSlab]]:
     """Yields the slabs, each after the number of its fragment."""
     total, done = sum(map(math.prod, shapes)), 0
     for leaf, shape in enumerate(shapes):
         if not math.prod(shape):
             continue
-        whole, band = _cut(shape, width)
+        whole, band = _cut(shape, widths[leaf])
         length = shape[0] if shape else 1
         is_vector = len(shape) <= 1 or whole.matrices * whole.rows < length
         # A leaf can be cut where an index of its first axis begins a band.

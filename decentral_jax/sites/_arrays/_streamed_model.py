@@ -34,7 +34,9 @@ def layouts_of(settings: dict[str, Any]) -> list[FragmentLayout]:
     shapes = [like["shape"] for like in settings["leaves"].values()]
     sizes = Sizes(**settings["streaming"]["sizes"])
     if settings["outer"] == "flat":
-        return _bands.divide(shapes, sizes, settings["streaming"].get("tile_width"))
+        width = settings["streaming"].get("tile_width")
+        tables = settings["streaming"].get("tables", ())
+        return _bands.divide(shapes, sizes, width, tables)
     return _fragments.divide(shapes, sizes)
 
 

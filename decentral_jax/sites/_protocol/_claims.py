@@ -204,7 +204,7 @@ class Claims:
         rates = {site: x.rate * x.batch_size for site, x in shares.items()}
         rates[self._site] = self._rate * self.stock.batch_size
         left = self.division.passes.places - self._read
-        seconds_left = left / sum(rates.values()) if self._rate else 0.0
+        seconds_left = left / sum(rates.values()) if rates[self._site] else 0.0
         return min(max(seconds_left / 2, LEAST_STOCK, 8 * self._duration.value), most)
 
     @property
@@ -216,14 +216,16 @@ class Claims:
         """The batches of a full stock."""
         if not self.is_reading or self.is_leaving:
             return 0
-        if self._rate:
-            return math.ceil(self._rate * self._stock_seconds)
+        if rate := self._rate:
+            return math.ceil(rate * self._stock_seconds)
         batches = self.division.passes.places / self.stock.batch_size
         return math.ceil(min(FIRST_BATCHES, FIRST_SHARE * batches + 1))
 
     @property
     def _rate(self) -> float:
-        return 1 / self._step.value if self._step.value else 0.0
+        """Batches per second. The loop's thread may change it between two reads."""
+        seconds = self._step.value
+        return 1 / seconds if seconds else 0.0
 
     @property
     def _pause(self) -> float:
@@ -241,7 +243,8 @@ class Claims:
         return self.is_reading and now - self._visited_at > longest
 
     def _is_due(self, now: float) -> bool:
-        is_about_right = self._wanted / 2 <= len(self.stock) <= 2 * self._wanted
+        wanted = self._wanted
+        is_about_right = wanted / 2 <= len(self.stock) <= 2 * wanted
         return now - self._looked_at >= RENEWAL_SECONDS or not is_about_right
 
     def _renew(self) -> Steps[None]:

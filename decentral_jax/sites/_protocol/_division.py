@@ -79,6 +79,9 @@ class Division(NamedTuple):
     skipped: int = 0  # examples with which a site has diverged
     inherited: int = 0  # examples that were done when the run was forked
     rounds: int | None = None  # after which the model holds what this says, if known
+    # Whether the shuffles of a dataset of Grain have a new order in each pass. With
+    # version 0.4.0 they had not, and its runs keep their place only if that stays so.
+    reshuffles: bool = True
 
     @property
     def outstanding(self) -> Spans:
@@ -154,7 +157,7 @@ class Division(NamedTuple):
         fresh = int(min(self.fresh, end))
         division = Division(passes, first_step, fresh, [], {}, self.skipped)
         division = division._returning(below(self.outstanding, end))
-        return division._replace(inherited=division.done)
+        return division._replace(inherited=division.done, reshuffles=self.reshuffles)
 
     def _count(self, places: Spans) -> int:
         return count(below(places, self.passes.places))
@@ -226,6 +229,8 @@ def from_fields(fields: Any) -> Division | None:
             int(fields.get("skipped", 0)),
             int(fields.get("inherited", 0)),
             None if fields.get("rounds") is None else int(fields["rounds"]),
+            # Claims of version 0.4.0 have neither field.
+            bool(fields.get("reshuffles", "rounds" in fields)),
         )
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError):
         return None

@@ -146,7 +146,7 @@ def begin_run(
     new = {name: settings.get(name) for name in files.FIELDS_OF_FORMAT_2}
     number = 2 if settings["period"] is None or any(new.values()) else 1
     if settings.get("outer") == "flat" or "data" in settings.get("origin", {}):
-        number = 4
+        number = 5 if "tables" in settings.get("streaming", {}) else 4
     stored = {name: x for name, x in settings.items() if x or name not in new}
     # With the site's random digits, no other run has this manifest.
     proposal = files.to_json({"format": number, **stored, **digests, "begun_by": site})

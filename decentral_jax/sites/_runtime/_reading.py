@@ -32,6 +32,11 @@ class Reading:
         return self._num_steps or division.first_step + division.batches
 
     @property
+    def reshuffles(self) -> bool:
+        """That field of the run's `Division`, once the site has tried to claim."""
+        return self.claims.division.reshuffles
+
+    @property
     def hands_in_last_batches(self) -> bool:
         """Whether no batch is left for the site, and the model lacks some of its."""
         claims = self.claims

@@ -62,8 +62,8 @@ class Stream(Exchange[StreamingBackground, StreamingPacing, StreamingAction]):
             self._background.own.starts.clear()
         return leaves
 
-    def begin_reading(self, passes: Passes) -> str:
-        """Waits for a first batch or the data's end, and returns the run's seed."""
+    def begin_reading(self, passes: Passes) -> tuple[str, bool]:
+        """Waits for a first batch or the data's end, and returns the run's `Order`."""
         seed = self._hosts.tell(lambda: self._background.claim(passes))
         self._hear(None)
         while not self.pacing.has_heard_of_batches:
@@ -71,7 +71,7 @@ class Stream(Exchange[StreamingBackground, StreamingPacing, StreamingAction]):
         leaves: Named | None = None
         for action in self.pacing.await_first_batch():
             leaves = self.act(action, leaves or self.common())
-        return seed
+        return seed, self._hosts.tell(lambda: self._background.reading.reshuffles)
 
     def note_batch_used(self) -> None:
         """Notes that a step has used `pacing.batch`."""

@@ -1,0 +1,86 @@
+"""Each pass over a pipeline of Grain has its examples once, with new random numbers."""
+
+import json
+import tarfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import decentral_jax as dj
+from decentral_jax.sites._examples import Examples
+from tests.support.sites.pipelines import COUNT, EPOCHS, PIPELINES, read
+
+# Of these, version 0.5.0 read other examples than the pipeline's in its second pass.
+MISREAD = {name for name in PIPELINES if "index" in name}
+MISREAD |= {"own dataset", "mixture with a rest", "endless mixture", "training split"}
+
+
+def assert_whole_passes(seen, data):
+    expected = sorted(int(data[k]) for k in range(COUNT))
+    for one_pass in np.reshape(seen, (-1, COUNT)):
+        assert sorted(map(int, one_pass)) == expected
+
+
+def stored_run(version, name, folder):
+    """Returns a run that has read a pass and a half, and those examples."""
+    with tarfile.open(Path(__file__).with_name("grain_runs.tar.xz")) as archive:
+        own = [x for x in archive if x.name.startswith(f"{version}/{name}")]
+        archive.extractall(folder, own, filter="data")
+    run = folder / version / name
+    return run, json.loads(run.with_suffix(".json").read_text())
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("reshuffles", [True, False])
+@pytest.mark.parametrize("name", PIPELINES)
+def test_passes_differ_only_in_their_random_numbers(name, reshuffles):
+    data = PIPELINES[name]
+    before = [data[k] for k in range(COUNT)]
+    seen = Examples.of(data).batch(np.arange(EPOCHS * COUNT), reshuffles)
+    assert_whole_passes(seen, data)
+    assert len(set(seen)) == EPOCHS * COUNT
+    assert [*seen[:COUNT]] == before == [data[k] for k in range(COUNT)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", ["new", "0.4.0", "0.5.0"])
+@pytest.mark.parametrize("name", PIPELINES)
+def test_a_run_keeps_its_place(name, version, tmp_path):
+    data = PIPELINES[name]
+    if version == "new":
+        run = tmp_path
+        seen = read(run, data, steps=6)
+    else:
+        run, seen = stored_run(version, name, tmp_path)
+    # The second site finds a claim of this version.
+    rest = read(run, data, steps=1) + read(run, data)
+    assert len(seen + rest) == EPOCHS * COUNT
+    if version == "0.5.0" and name in MISREAD:
+        with pytest.raises(AssertionError):
+            assert_whole_passes([*data.repeat(2)], data)
+        assert {*map(int, rest)} <= {int(data[k]) for k in range(COUNT)}
+        assert_whole_passes(rest[-COUNT:], data)
+    else:
+        assert_whole_passes(seen + rest, data)
+
+
+@pytest.mark.slow
+def test_a_fork_keeps_the_order_of_version_0_4(tmp_path):
+    run, seen = stored_run("0.4.0", "shuffle", tmp_path)
+    dj.sites.fork(run, tmp_path / "fork", continue_data=True)
+    data = PIPELINES["shuffle"]
+    assert_whole_passes(seen + read(tmp_path / "fork", data), data)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", sorted(MISREAD))
+def test_repeat_reads_as_version_0_5_did(name, tmp_path):
+    run, seen = stored_run("0.5.0", name, tmp_path)
+    data = PIPELINES[name]
+    assert sorted(seen + read(run, data, repeat=True)) == sorted(data.repeat(EPOCHS))
+
+
+def test_repeat_needs_grain():
+    with pytest.raises(TypeError, match="pass the number of passes as epochs"):
+        Examples.of(np.arange(3), repeat=True)
