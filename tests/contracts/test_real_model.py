@@ -24,6 +24,11 @@ pytestmark = pytest.mark.slow
 # Of the all-reduce's movement.
 TOLERANCE = 0.25
 RECIPES = "adamw", "adamw without decay of tables", "sgd"
+# These end at 0.27 and 0.25, and must not get worse.
+NEAR_MISSES = {
+    ("streaming", RECIPES[1], "coefficients"): 0.3,
+    ("different_data", "adamw", "coefficients"): 0.28,
+}
 
 
 def take_step(tx, carry, batch):
@@ -96,18 +101,14 @@ def trained(method, recipe):
 
 
 def expected_failure(method, recipe, array):
-    """Returns why a rule misses a case, and whether it does so by far."""
-    if (method, recipe, array) == ("streaming", RECIPES[1], "coefficients"):
-        return "it ends at 0.27, a little beyond the tolerance", False
+    """Returns why a rule misses a case by far."""
     if "streaming" in method or "flat" in method:
         return None
     is_idle = array in ("unused rows", "idle expert")
     if is_idle and method == "sites" and recipe != "sgd":
-        return "the outer step of format 1 rescales whole arrays", True
+        return "the outer step of format 1 rescales whole arrays"
     if is_idle and recipe == "adamw":
-        return "rows that only decay are rescaled with the trained ones", True
-    if (method, recipe, array) == ("different_data", "adamw", "coefficients"):
-        return "it ends at the tolerance, so that rounding decides", False
+        return "rows that only decay are rescaled with the trained ones"
     return None
 
 
@@ -117,11 +118,8 @@ def cases():
         # The methods take the recipes in turn.
         has_turn = case[1] == RECIPES[methods.index(case[0]) % len(RECIPES)]
         marks = [pytest.mark.slow if has_turn else pytest.mark.sweep]
-        if failure := expected_failure(*case):
-            reason, is_far = failure
-            marks.append(
-                pytest.mark.xfail(reason=reason, raises=AssertionError, strict=is_far)
-            )
+        if reason := expected_failure(*case):
+            marks.append(pytest.mark.xfail(reason=reason, raises=AssertionError))
         yield pytest.param(*case, marks=marks)
 
 
@@ -130,4 +128,4 @@ def test_an_array_ends_near_that_of_the_all_reduce(method, recipe, array):
     expected = trained("all-reduce", recipe)[array]
     distance = np.linalg.norm(trained(method, recipe)[array] - expected)
     movement = np.linalg.norm(expected - real_model.parts(START)[array])
-    assert distance <= TOLERANCE * movement
+    assert distance <= NEAR_MISSES.get((method, recipe, array), TOLERANCE) * movement

@@ -25,17 +25,30 @@ def mnist(tmp_path):
     return tmp_path
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", published.STUDIES)
-def test_each_study_runs(run, mnist, name):
-    arguments = ["--studies", name, "--shorter", "1000", "--seeds", "1"]
+def test_the_table_has_the_accuracy_of_a_training_that_learns(run, mnist):
+    arguments = ["--studies", "apam", "--shorter", "3000", "--seeds", "1"]
     out = run("published", "--data-dir", str(mnist), *arguments)
-    study = published.STUDIES[name](LABELS, 1000)
-    table = (out / f"{name}.md").read_text()
-    for algorithm, (_, _, accuracy) in study.runs.items():
-        assert f"| {algorithm} | {accuracy} |" in table
+    table = (out / "apam.md").read_text()
     rows = report.read_csv(out / "published.csv")
-    assert len(rows) == len(study.runs) * study.evaluations
+    for algorithm, (*_, theirs) in published.apam(LABELS, 3000).runs.items():
+        first, *_, last = (row for row in rows if row["algorithm"] == algorithm)
+        assert float(last["train_loss"]) < float(first["train_loss"])
+        ours = 100 * float(last["test_accuracy"])
+        assert f"| {algorithm} | {theirs} | {ours:.2f} |" in table
+
+
+@pytest.mark.parametrize("name", published.STUDIES)
+def test_the_algorithms_of_a_study_fit_its_model_and_its_workers(
+    name, standard_promotion
+):
+    study = published.STUDIES[name](LABELS, 1000)
+    images = np.zeros((2, 28, 28, 1), "float32")
+    params = jax.eval_shape(study.model.init, jax.random.key(0), images)["params"]
+    for entry, parts, _ in study.runs.values():
+        sizes = {"workers": len(parts)}
+        tx = entry.make(study.rate)
+        costs = dj.communication_costs(tx, params, study.period, axis_sizes=sizes)
+        assert costs.bytes_sent.any() == (len(parts) > 1)
 
 
 def test_each_client_has_half_of_the_images_of_two_labels():

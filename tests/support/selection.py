@@ -14,7 +14,7 @@ from tests.support.paths import ROOT
 
 DURATIONS = ROOT / "tests" / "durations.json"
 NEW_FILE_SECONDS = 30
-# The default run does not even import these. They test no part of the library, or
+# The default run leaves these out. They test no part of the library, or
 # depend on threads, processes, and the clock.
 SLOW_FOLDERS = "benchmarks", "experiments", "engine", "launch", "processes"
 # A sample of the registry begins with the papers and the recommended calls.
@@ -23,6 +23,7 @@ CENTRAL = {
     *("send_less", "send_less_streaming", "send_less_flat"),
     "send_less_flat_streaming",
 }
+LEFT_OUT = pytest.StashKey[tuple[int, int]]()  # so many cases, of so many
 MOST_PROCESSES = 4  # Each takes about 2 GB, and compiles much of what the others do.
 
 
@@ -53,31 +54,44 @@ def part_number(text):
 def is_default_run(config):
     # Processes of pytest-xdist receive the options, but not where arguments came from.
     option = config.option
-    is_named = option.file_or_dir or option.keyword
+    paths = {(config.invocation_params.dir / x).resolve() for x in option.file_or_dir}
+    is_named = paths - {ROOT, ROOT / "tests"} or names_cases(config)
     return not (is_named or option.all or option.sweeps or option.part)
+
+
+def names_cases(config):
+    """Returns whether the command selects cases itself, of which none may be lost."""
+    option = config.option
+    names_tests = any("::" in x for x in option.file_or_dir)
+    # Without a failure, `--lf` changes nothing.
+    has_failures = hasattr(config, "cache") and config.cache.get("cache/lastfailed", {})
+    repeats_failures = has_failures and option.lf
+    return bool(names_tests or option.keyword or option.markexpr or repeats_failures)
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers(config):
     """Among slow tests, a further process uses the time in which they wait."""
+    named = config.option.file_or_dir
+    if config.option.capture == "no" or (named and all("::" in x for x in named)):
+        return 0
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 2
     return min(cores + (not is_default_run(config)), MOST_PROCESSES)
 
 
-def pytest_ignore_collect(collection_path, config):
-    is_slow = any(collection_path == ROOT / "tests" / x for x in SLOW_FOLDERS)
-    return (is_slow and is_default_run(config)) or None
+def pytest_itemcollected(item):
+    if item.nodeid.startswith(tuple(f"tests/{x}/" for x in SLOW_FOLDERS)):
+        item.add_marker("slow")
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
     option = config.option
-    names_tests = option.keyword or any("::" in x for x in option.file_or_dir)
     if is_default_run(config):
         chosen = of_each_test(one_case, without(items, "slow", "sweep"))
     elif option.one_case:
         chosen = of_each_test(one_case, without(items, "sweep"))
-    elif option.sweeps or names_tests:
+    elif option.sweeps or names_cases(config):
         chosen = set(items)
     else:
         chosen = of_each_test(sample, without(items, "sweep"))
@@ -85,6 +99,9 @@ def pytest_collection_modifyitems(config, items):
         number, count = option.part
         files = divided({*map(file_of, items)}, stored_durations(), count)[number - 1]
         chosen = {item for item in chosen if file_of(item) in files}
+    config.stash[LEFT_OUT] = len(items) - len(chosen), len(items)
+    if hasattr(config, "workeroutput"):
+        config.workeroutput["left_out"] = config.stash[LEFT_OUT]
     config.hook.pytest_deselected(items=[x for x in items if x not in chosen])
     items[:] = [x for x in items if x in chosen]
 
@@ -176,9 +193,28 @@ def stored_durations():
     return json.loads(DURATIONS.read_text("utf-8"))
 
 
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node):
+    """With pytest-xdist, only the workers collect. One that crashed has no output."""
+    if counts := getattr(node, "workeroutput", {}).get("left_out"):
+        node.config.stash[LEFT_OUT] = counts
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_terminal_summary(terminalreporter, config):
-    if not config.option.store_durations or hasattr(config, "workerinput"):
-        return
+    yield  # The list of failures comes first.
+    if config.option.store_durations and not hasattr(config, "workerinput"):
+        store_durations(terminalreporter)
+    left_out, collected = config.stash.get(LEFT_OUT, (0, 0))
+    if left_out:
+        terminalreporter.write_line(
+            f"This run is a sample: it left out {left_out:,} of {collected:,} cases.\n"
+            "`pytest --all` has the slow tests, too, and `pytest --sweeps` every case.",
+            yellow=True,
+        )
+
+
+def store_durations(terminalreporter):
     measured = collections.Counter()
     for reports in terminalreporter.stats.values():
         for report in reports:
