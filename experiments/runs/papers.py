@@ -1,11 +1,13 @@
-"""A first look at the five papers: each algorithm beside its paper's baseline.
+"""A first look at the five papers: each algorithm beside its strongest baseline.
 
 Eight workers train a small Flax network on scikit-learn's digits, under `shard_map` if
-there are eight devices. Each pair has the situation that its paper is about, and each
-method its best learning rate out of `RATES`, to which `--tune` compares it again.
+there are eight devices. Each paper has the situation that it is about, and each method
+its best learning rate and momentum. `--tune --seeds 3` searches these again, and also
+shows the weaker baselines.
 """
 
 import dataclasses
+import itertools
 import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -29,6 +31,7 @@ BATCH = 6
 EPOCH = EXAMPLES // BATCH  # steps
 EPOCHS = 8
 RATES = tuple(0.00125 * 2**k for k in range(12))
+MOMENTA = 0.0, 0.5, 0.9
 MODEL = nn.Sequential([nn.Dense(32), nn.relu, nn.Dense(10)])
 
 RING = dj.topology.ring(WORKERS).lazy(0.05)
@@ -36,6 +39,9 @@ BLOCK = dj.compression.random_block(16)
 # Seconds per gradient. While the slow workers deliver one, all together deliver 20.
 SPEEDS = [1] * 6 + [3] * 2
 GRADIENTS_PER_WAIT = 20
+WAITS = 2  # between two evaluations
+TICKS = WAITS * GRADIENTS_PER_WAIT
+TRACE = dj.traces.from_speeds(SPEEDS, TICKS * EPOCHS)
 
 NEXT = "For what a slow network costs, run: python -m experiments quick"
 
@@ -45,92 +51,116 @@ THREADS = 3
 _DEVICES = threading.Lock()
 
 
+Optimizer = optax.GradientTransformation
+
+
 class Method(NamedTuple):
-    """An algorithm, as a function of its learning rate."""
+    """An algorithm around an optimizer, with its best settings."""
 
     name: str
-    make: Callable[[Any], optax.GradientTransformation]
+    wrap: Callable[[Optimizer], Optimizer]
     rate: float
+    momentum: float
+    optimizer: Callable[[Any, Any], Optimizer] = optax.sgd  # of these two
     steps: int = EPOCH  # between two evaluations
 
 
-class Pair(NamedTuple):
-    """A paper's algorithm and its baseline, which get the same time."""
+class Contest(NamedTuple):
+    """Methods that get the same time in one situation."""
 
     situation: str
-    methods: tuple[Method, Method]
+    methods: tuple[Method, ...]  # the paper's, then its baselines, the strongest first
     axes: Mapping[str, int] = {"workers": WORKERS}
     is_sorted: bool = False  # whether each worker has only two or three digits
     orders_examples: bool = False
 
 
-def _def_a(rate: Any) -> optax.GradientTransformation:
-    return dj.detached_sgd(optax.sgd(rate, 0.9), BLOCK, variant="DEF-A")
+def _def_a(sgd: Optimizer) -> Optimizer:
+    return dj.detached_sgd(sgd, BLOCK, variant="DEF-A")
 
 
-def _d_grab(rate: Any) -> optax.GradientTransformation:
-    return optax.chain(dj.d_grab(EXAMPLES, WORKERS), optax.sgd(rate))
+def _cser(sgd: Optimizer) -> Optimizer:
+    """Spends half of its bytes on the updates, and half on the resets."""
+    block = dj.compression.random_block
+    return dj.cser(sgd, block(32), reset_compressor=block(4), period=8)
 
 
-def _d_rr(rate: Any) -> optax.GradientTransformation:
-    order = dj.random_reshuffling(EXAMPLES)
-    return optax.chain(order, dj.average_gradients(), optax.sgd(rate))
+def _d_grab(sgd: Optimizer) -> Optimizer:
+    return optax.chain(dj.d_grab(EXAMPLES, WORKERS), sgd)
 
 
-def _apam(rate: Any) -> optax.GradientTransformation:
-    ticks = 2 * GRADIENTS_PER_WAIT * EPOCHS
-    return dj.apam(rate, dj.traces.from_speeds(SPEEDS, ticks))
+def _each_alone(order: Callable[[int], Optimizer]) -> Callable[[Optimizer], Optimizer]:
+    return lambda sgd: optax.chain(order(EXAMPLES), dj.average_gradients(), sgd)
 
 
-def _mll_sgd(rate: Any) -> optax.GradientTransformation:
-    return dj.mll_sgd(rate, dj.topology.complete(2), tau=3, q=10)
+def _amsgrad(rate: Any, momentum: Any) -> Optimizer:
+    return dj.amsgrad(rate, b1=momentum)
 
 
-def _local_sgd(rate: Any) -> optax.GradientTransformation:
-    return dj.local_sgd(rate, period=30, axis_name=("hub", "worker"))
+def _asynchronous(master: Optimizer) -> Optimizer:
+    """With AMSGrad, this is `dj.apam`."""
+    return dj.asynchronous(master, TRACE)
 
 
-PAIRS = (
-    Pair(
-        "slow ring, non-IID data",
+def _mll_sgd(sgd: Optimizer) -> Optimizer:
+    return dj.mll_sgd(sgd, dj.topology.complete(2), tau=3, q=10)
+
+
+def _local_sgd(sgd: Optimizer) -> Optimizer:
+    return dj.local_sgd(sgd, period=30, axis_name=("hub", "worker"))
+
+
+PAPERS = (
+    Contest(
+        "slow ring, non-IID",
         (
-            Method("DeTAG", lambda rate: dj.detag(rate, RING, rounds=3), 0.32),
-            Method("D-PSGD", lambda rate: dj.d_psgd(rate, RING), 0.32),
+            Method("DeTAG", lambda sgd: dj.detag(sgd, RING, rounds=3), 0.08, 0.9),
+            Method("D2", lambda sgd: dj.d2(sgd, RING), 0.02, 0.9),
+            Method("DSGT", lambda sgd: dj.dsgt(sgd, RING), 0.08, 0.9),
+            Method("D-PSGD", lambda sgd: dj.d_psgd(sgd, RING), 0.08, 0.9),
         ),
         is_sorted=True,
     ),
-    Pair(
-        "one entry in 16 is sent",
+    Contest(
+        "1 entry in 16 sent",
         (
-            Method("DEF-A", _def_a, 0.04),
-            Method(
-                "EF-SGD", lambda rate: dj.ef_sgd(optax.sgd(rate, 0.9), BLOCK), 0.005
-            ),
+            Method("DEF-A", _def_a, 0.64, 0.5),
+            Method("CSER", _cser, 0.08, 0.9),
+            Method("EF-SGD", lambda sgd: dj.ef_sgd(sgd, BLOCK), 0.32, 0.0),
         ),
     ),
-    Pair(
-        "order of the examples",
-        (Method("D-GraB", _d_grab, 0.64), Method("D-RR", _d_rr, 0.64)),
+    Contest(
+        "order of examples",
+        (
+            Method("D-GraB", _d_grab, 0.16, 0.9),
+            Method("ID-GraB", _each_alone(dj.pair_balance), 0.16, 0.9),
+            Method("ID-GraB, mean", _each_alone(dj.grab), 0.16, 0.9),
+            Method("D-RR", _each_alone(dj.random_reshuffling), 0.16, 0.9),
+        ),
         orders_examples=True,
     ),
-    Pair(
+    Contest(
         "two slow workers",
         (
-            Method("APAM", _apam, 0.005, steps=2 * GRADIENTS_PER_WAIT),
-            Method(
-                "AMSGrad",
-                lambda rate: dj.all_reduce_sgd(dj.amsgrad(rate)),
-                0.04,
-                steps=2,
-            ),
+            Method("APAM", _asynchronous, 0.005, 0.9, _amsgrad, TICKS),
+            Method("AMSGrad", dj.all_reduce_sgd, 0.04, 0.9, _amsgrad, WAITS),
+            Method("async SGD", _asynchronous, 0.04, 0.5, steps=TICKS),
         ),
     ),
-    Pair(
-        "two hubs that rarely meet",
-        (Method("MLL-SGD", _mll_sgd, 0.64), Method("Local SGD", _local_sgd, 0.32)),
+    Contest(
+        "two distant hubs",
+        (
+            Method("MLL-SGD", _mll_sgd, 0.16, 0.9),
+            Method("Local SGD", _local_sgd, 0.32, 0.5),
+        ),
         axes={"hub": 2, "worker": 4},
     ),
 )
+# The papers of DEF and MLL-SGD also compare with this, which their situations rule out.
+UNLIMITED = Contest(
+    "fast network", (Method("all-reduce", dj.all_reduce_sgd, 0.64, 0.5),)
+)
+CONTESTS = *PAPERS, UNLIMITED
 
 
 @dataclasses.dataclass
@@ -140,36 +170,61 @@ class Papers(settings.RunOptions):
     seeds: int = 2
     """Number of seeds; each seed sets the initial model and the order of the data."""
     tune: bool = False
-    """Search the learning rates again, in a few minutes."""
+    """Search the learning rates and momenta of all baselines, in some minutes."""
 
 
 class Curves(NamedTuple):
     """A method's results, `[seeds, evaluations]`."""
 
     rate: float
+    momentum: float
+    megabytes: float  # that are sent in the whole run, per worker
     train_loss: np.ndarray
     test_accuracy: np.ndarray
+
+    @property
+    def final_loss(self) -> float:
+        """The mean over the seeds; infinite if one has diverged."""
+        return np.nan_to_num(self.train_loss[:, -1].mean(), nan=np.inf)
 
 
 def _loss(params: Any, x: jax.Array, y: jax.Array) -> jax.Array:
     return loss_of(MODEL.apply(params, x), y)
 
 
-def train(pair: Pair, method: Method, options: Papers) -> Curves:
+def megabytes(contest: Contest, method: Method) -> float:
+    """Returns what is sent in a whole run, per worker."""
+    params = _first_model(0)
+    steps = EPOCHS * method.steps
+    if method.wrap is _asynchronous:
+        # Not the simulation's all-reduces: a gradient to the master, and a model back.
+        model_bytes = sum(x.nbytes for x in jax.tree.leaves(params))
+        return 2 * model_bytes * steps / WORKERS / 1e6
+    tx = method.wrap(method.optimizer(method.rate, method.momentum))
+    if contest.orders_examples:
+        grads = jax.tree.map(lambda x: np.zeros((BATCH, *x.shape), x.dtype), params)
+        arguments = grads, jax.eval_shape(tx.init, params), params
+        cost = dj.communication_cost(tx.update, *arguments, axis_sizes=contest.axes)
+        return steps * cost.bytes_sent / 1e6
+    costs = dj.communication_costs(tx, params, steps, axis_sizes=contest.axes)
+    return costs.bytes_sent.sum() / 1e6
+
+
+def train(contest: Contest, method: Method, options: Papers) -> Curves:
     """Trains with a method, and evaluates the model that it would return."""
     digits = images.load_digits()
     x_train, x_test = digits.x_train.reshape(-1, 64), digits.x_test.reshape(-1, 64)
-    parts = images.partition(digits.y_train, WORKERS, 0 if pair.is_sorted else 100)
-    workers = dj.Workers(dict(pair.axes))
-    shape = *pair.axes.values(), EXAMPLES
+    parts = images.partition(digits.y_train, WORKERS, 0 if contest.is_sorted else 100)
+    workers = dj.Workers(dict(contest.axes))
+    shape = *contest.axes.values(), EXAMPLES
 
-    def one_worker(examples, draws, params, rate):
-        tx = method.make(rate)
+    def one_worker(examples, draws, params, settings):
+        tx = method.wrap(method.optimizer(*settings))
 
         def step(carry, chosen):
             params, state = carry
             gradient = jax.grad(_loss)
-            if pair.orders_examples:
+            if contest.orders_examples:
                 chosen = dj.next_examples(state, BATCH)
                 gradient = jax.vmap(gradient, (None, 0, 0))
             grads = gradient(params, *(x[chosen] for x in examples))
@@ -178,33 +233,36 @@ def train(pair: Pair, method: Method, options: Papers) -> Curves:
 
         def epoch(carry, draws):
             (params, state), _ = jax.lax.scan(step, carry, draws)
-            return (params, state), dj.eval_params(state, params, tuple(pair.axes))
+            return (params, state), dj.eval_params(state, params, tuple(contest.axes))
 
         return jax.lax.scan(epoch, (params, tx.init(params)), draws)[1]
 
-    all_workers = workers.spmd(one_worker, shared_argnames=("params", "rate"))
+    all_workers = workers.spmd(one_worker, shared_argnames=("params", "settings"))
 
-    def run(rate: float, seed: int) -> np.ndarray:
+    def run(settings: tuple[float, float], seed: int) -> np.ndarray:
         rng = np.random.default_rng(seed)
         own = rng.permuted(parts, axis=1).reshape(shape)
         draws = rng.integers(EXAMPLES, size=(*shape[:-1], EPOCHS, method.steps, BATCH))
         data = workers.shard(((x_train[own], digits.y_train[own]), np.int32(draws)))
-        shared = {"params": _first_model(seed), "rate": np.float32(rate)}
+        shared = {"params": _first_model(seed), "settings": np.array(settings, "f4")}
         all_workers.lower(*data, **shared).compile()
         with _DEVICES:
             models = jax.block_until_ready(all_workers(*data, **shared))
-        models = jax.tree.map(lambda x: np.asarray(x)[(0,) * len(pair.axes)], models)
+        models = jax.tree.map(lambda x: np.asarray(x)[(0,) * len(contest.axes)], models)
         loss, _ = _evaluate(models, x_train, digits.y_train)
         _, accuracy = _evaluate(models, x_test, digits.y_test)
         return np.array([loss, accuracy])
 
-    tried = [
-        Curves(rate, *np.stack([run(rate, seed) for seed in range(options.seeds)], 1))
-        for rate in (RATES if options.tune else [method.rate])
-    ]
-    return min(
-        tried, key=lambda x: np.nan_to_num(x.train_loss[:, -1].mean(), nan=np.inf)
-    )
+    sent = megabytes(contest, method)
+
+    def curves(settings: tuple[float, float]) -> Curves:
+        of_seeds = [run(settings, seed) for seed in range(options.seeds)]
+        return Curves(*settings, sent, *np.stack(of_seeds, 1))
+
+    if not options.tune:
+        return curves((method.rate, method.momentum))
+    tried = map(curves, itertools.product(RATES, MOMENTA))
+    return min(tried, key=lambda x: x.final_loss)
 
 
 @jax.jit
@@ -219,9 +277,10 @@ def _evaluate(models: Any, x: jax.Array, y: jax.Array) -> tuple[jax.Array, jax.A
 
 
 def run(options: Papers, output: report.Output) -> dict[str, Curves]:
-    """Trains all pairs, and writes one table and one picture."""
+    """Trains in all situations, and writes one table and one picture."""
     output.console.print(f"Training on {dj.Workers(WORKERS)}", highlight=False)
-    runs = [(pair, method) for pair in PAIRS for method in pair.methods]
+    shown = slice(None if options.tune else 2)
+    runs = [(x, method) for x in CONTESTS for method in x.methods[shown]]
     found = {}
     with ThreadPoolExecutor(THREADS) as threads:
         results = threads.map(lambda x: train(*x, options=options), runs)
@@ -237,45 +296,51 @@ def run(options: Papers, output: report.Output) -> dict[str, Curves]:
 
 def table(found: Mapping[str, Curves]) -> report.Table:
     """Tabulates the ends of the runs; the table fits into 80 columns."""
-    rows = [
-        (
-            pair.situation if method is pair.methods[0] else "",
-            method.name,
-            report.spread(found[method.name].train_loss[:, -1], 3),
-            report.spread(100 * found[method.name].test_accuracy[:, -1], 1),
-            f"{found[method.name].rate:g}",
-        )
-        for pair in PAIRS
-        for method in pair.methods
-    ]
+    rows = []
+    for contest in CONTESTS:
+        names = [method.name for method in contest.methods if method.name in found]
+        winner = min(names, key=lambda name: found[name].final_loss)
+        rows += [
+            (
+                contest.situation if name == names[0] else "",
+                f"{name} <" if name == winner and len(names) > 1 else name,
+                report.spread(found[name].train_loss[:, -1], 3),
+                f"{100 * found[name].test_accuracy[:, -1].mean():.1f}",
+                f"{found[name].megabytes:.2f}",
+                f"{found[name].rate:g}, {found[name].momentum:g}",
+            )
+            for name in names
+        ]
     return report.Table(
-        "Each paper's algorithm, and below it the paper's baseline",
-        ("situation", "method", "train loss", "test acc. %", "lr"),
+        "Each paper's algorithm, and below it the paper's strongest baseline",
+        ("situation", "method", "train loss", "acc.", "MB", "lr, mom."),
         rows,
         [
-            "A small network learns scikit-learn's digits, at tuned learning rates.",
-            "The two of a pair get equal steps, not equal bytes. APAM and synchronous "
-            "AMSGrad get equal simulated time.",
+            "A small network learns scikit-learn's digits, at tuned learning rates and "
+            "momenta. < marks the lower mean train loss, acc. is the test accuracy in "
+            "percent, and MB is what is sent per worker.",
+            "The methods of a situation get equal steps; with slow workers, equal "
+            "simulated time. Most of MLL-SGD's bytes stay within a hub.",
         ],
     )
 
 
 def figure(found: Mapping[str, Curves]) -> Any:
-    """Draws the train loss of each pair."""
+    """Draws the train loss of each paper's algorithm and its strongest baseline."""
     drawn = plt.figure(figsize=(12, 3))
     margins = {"left": 0.05, "right": 0.99, "bottom": 0.17, "wspace": 0.1}
-    axes = drawn.subplots(1, len(PAIRS), sharey=True, gridspec_kw=margins)
+    axes = drawn.subplots(1, len(PAPERS), sharey=True, gridspec_kw=margins)
     shares = np.arange(1, EPOCHS + 1) / EPOCHS
-    for ax, pair in zip(axes, PAIRS, strict=True):
+    for ax, contest in zip(axes, PAPERS, strict=True):
         for method, color in zip(
-            pair.methods, (styles.COLORS[0][0], "0.5"), strict=True
+            contest.methods[:2], (styles.COLORS[0][0], "0.5"), strict=True
         ):
             losses = found[method.name].train_loss
             ax.plot(shares, losses.mean(0), color=color, label=method.name)
             ax.fill_between(
                 shares, losses.min(0), losses.max(0), color=color, alpha=0.2
             )
-        ax.set(title=pair.situation, xlabel="share of the run", yscale="log")
+        ax.set(title=contest.situation, xlabel="share of the run", yscale="log")
         ax.minorticks_off()
         ax.yaxis.set_major_formatter("{x:g}")
         ax.legend(frameon=False)

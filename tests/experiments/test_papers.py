@@ -6,9 +6,12 @@ import subprocess
 import sys
 
 import numpy as np
+import pytest
 
 from experiments.runs import papers
 from tests.support.paths import ROOT
+
+METHODS = {method.name: (x, method) for x in papers.CONTESTS for method in x.methods}
 
 
 def test_the_five_train_on_eight_devices_beside_their_baselines(tmp_path):
@@ -18,12 +21,42 @@ def test_the_five_train_on_eight_devices_beside_their_baselines(tmp_path):
     assert "8 on 8 devices" in printed
     assert printed.endswith("python -m experiments quick\n")
     losses = re.findall(r" (\d\.\d{3}) ±", printed)
-    assert len(losses) == 10
+    assert len(losses) == 11
     assert max(map(float, losses)) < 0.7 * np.log(10)
+    marks = re.findall(r"(<?) +\d\.\d{3} ±", printed)
+    for k in range(0, 10, 2):
+        assert marks[k + np.argmin(np.float64(losses[k : k + 2]))] == "<"
+    assert marks.count("<") == 5
     assert (tmp_path / "out/papers.png").exists()
 
 
 def test_apam_and_its_baseline_get_the_same_time():
-    [(apam, waiting)] = (x.methods for x in papers.PAIRS if x.methods[0].name == "APAM")
+    (_, apam), (_, waiting) = METHODS["APAM"], METHODS["AMSGrad"]
     seconds = waiting.steps * max(papers.SPEEDS)
     assert apam.steps == sum(seconds // each for each in papers.SPEEDS)
+
+
+@pytest.mark.parametrize(
+    ("name", "models"),
+    [
+        ("all-reduce", 240 * 2 * 7 / 8),
+        ("ID-GraB", 240 * 2 * 7 / 8),
+        ("D2", 240 * 2),
+        ("DeTAG", 240 * 4),
+        ("DEF-A", 240 * 2 * 7 / 8 / 16),
+        ("CSER", 240 * 2 * 7 / 8 / 16),
+        ("APAM", 320 * 2 / 8),
+    ],
+)
+def test_the_bytes_are_those_of_the_equations(name, models):
+    expected = models * 4 * (65 * 32 + 33 * 10) / 1e6
+    assert papers.megabytes(*METHODS[name]) == pytest.approx(expected, rel=0.01)
+
+
+@pytest.mark.parametrize("paper", ["DeTAG", "DEF-A", "APAM"])
+def test_the_baseline_that_is_shown_is_the_strongest(paper, standard_promotion):
+    """Those of D-GraB tie, and MLL-SGD has only one."""
+    contest, _ = METHODS[paper]
+    options = papers.Papers(seeds=3)
+    shown, *others = (papers.train(contest, x, options) for x in contest.methods[1:])
+    assert shown.final_loss < min(x.final_loss for x in others)
