@@ -60,6 +60,7 @@ from decentral_jax.faults import (
     sample_active,
     zero_nonfinite_updates,
 )
+from decentral_jax.loops import scan
 from decentral_jax.mixing import (
     accelerated_mix,
     average,
@@ -90,6 +91,7 @@ __all__ = [
     "initialize",
     "mix",
     "sample_active",
+    "scan",
     "topology",
     "traces",
     "transforms",

@@ -8,10 +8,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
+from jax.flatten_util import ravel_pytree
 
 from decentral_jax._core.checks import require_params
 from decentral_jax._core.nnx import check_merged, values
-from decentral_jax._core.numbers import PyTree, wide
+from decentral_jax._core.numbers import PyTree, safe_sqrt, wide
 from decentral_jax._core.states import (
     children_with_paths,
     is_optimizer_state,
@@ -22,6 +23,7 @@ from decentral_jax._core.states import (
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.equal_leaves import mean_of_different
 from decentral_jax._exchange.explicit import keeps_splits
+from decentral_jax._exchange.model_axes import counted_once, model_axes, summed_over
 from decentral_jax.mixing import average
 
 __all__ = ["consensus_distance", "eval_params"]
@@ -181,6 +183,8 @@ def _of_part(hidden: PyTree, params: PyTree) -> list[Any]:
     """
     leaves = jax.tree.leaves(params)
     received = _received_by(hidden, params)
+    if received is None and _has_vector(hidden, sum(map(jnp.size, leaves))):
+        return _of_flattened(hidden, leaves)
     given, masked = received or (params, [False] * len(leaves))
     try:
         evaluation = _evaluation_of(hidden)
@@ -193,6 +197,18 @@ def _of_part(hidden: PyTree, params: PyTree) -> list[Any]:
             "pass only these parameters, such as nnx.state(model, optimizer.wrt)."
         ) from error
     return [None if out else next(model) for out in masked]
+
+
+def _has_vector(state: PyTree, size: int) -> bool:
+    """Returns whether a field of a state is a vector, as `optax.flatten` causes."""
+    return any(getattr(x, "shape", None) == (size,) for x in _children(state))
+
+
+def _of_flattened(hidden: PyTree, leaves: list[Any]) -> list[Any]:
+    """Performs `_of_part` for a transformation that gets all leaves as one vector."""
+    vector, unravel = ravel_pytree(leaves)
+    [model] = _of_part(hidden, vector)
+    return leaves if model is vector else unravel(model)
 
 
 def _received_by(state: PyTree, params: PyTree) -> tuple[PyTree, list[bool]] | None:
@@ -256,9 +272,12 @@ def consensus_distance(
     mean = average(params, axis_name)
     dtype = jnp.result_type(float)
 
-    def squared(x, m):
-        return jnp.sum(jnp.square(jnp.abs(x.astype(m.dtype) - m).astype(dtype)))
+    def deviation(x, m):
+        return jnp.abs(x.astype(m.dtype) - m).astype(dtype)
 
     # Sum over the leaves of one worker, then average over the workers.
-    terms = jax.tree.leaves(jax.tree.map(squared, params, mean))
-    return jnp.sqrt(WorkerAxis.bind(axis_name).mean(sum(terms, jnp.zeros([], dtype))))
+    deviations = jax.tree.leaves(jax.tree.map(deviation, params, mean))
+    axes = model_axes(deviations)
+    terms = (jnp.sum(jnp.square(x)) for x in counted_once(deviations, axes))
+    total = summed_over(sum(terms, jnp.zeros([], dtype)), axes)
+    return safe_sqrt(WorkerAxis.bind(axis_name).mean(total))

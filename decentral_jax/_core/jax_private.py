@@ -44,7 +44,7 @@ inside_jit = (
 
 
 def bound_axis_names() -> list[object]:
-    """Returns the names of all bound axes, for a message; none if JAX does not tell."""
+    """Returns the names of all bound axes; none if JAX does not tell."""
     return (_find("extend.core", "unsafe_get_axis_names_DO_NOT_USE") or list)()
 
 

@@ -11,6 +11,8 @@ import numpy as np
 from jax import lax
 from jax.core import Tracer
 
+from decentral_jax._core.varying import barrier
+
 PyTree = Any  # a pytree of arrays
 
 # Largest step count that `advance` returns; it fits into int32.
@@ -45,11 +47,46 @@ def is_narrow(tree: PyTree) -> bool:
 
 
 def wide_zeros(x: jax.typing.ArrayLike) -> jax.Array:
-    """Returns zeros of an array's shape, in its accumulation dtype."""
+    """Returns zeros of an array's shape, in its accumulation dtype, and split like it.
+
+    Unlike those of `jnp.zeros_like`, they do not vary inside a `shard_map`: released
+    programs mark a new state with `lax.pcast`, which refuses arrays that do.
+    """
+    if isinstance(x, jax.ShapeDtypeStruct | jax.Array) and not isinstance(x, Tracer):
+        return jnp.zeros_like(x, widened(jnp.result_type(x.dtype)))
     x = jnp.asarray(x)
     sharding = jax.typeof(x).sharding
     split = sharding if any(sharding.spec) else None  # along Explicit axes
     return jnp.zeros(x.shape, widened(x.dtype), out_sharding=split)
+
+
+def rows_of_zeros(count: int, x: jax.Array) -> jax.Array:
+    """Returns room for some copies of an array, each of which is split like it."""
+    return jnp.broadcast_to(wide_zeros(x).astype(x.dtype), (count, *x.shape))
+
+
+def with_zeros_for_shapes(tree: PyTree) -> PyTree:
+    """Replaces each `jax.ShapeDtypeStruct` by zeros, as the `init` of optax does."""
+
+    def is_shape(x):
+        return isinstance(x, jax.ShapeDtypeStruct)
+
+    if not any(map(is_shape, jax.tree.leaves(tree))):
+        return tree
+    return jax.tree.map(lambda x: jnp.zeros_like(x) if is_shape(x) else x, tree)
+
+
+@jax.custom_jvp
+def safe_sqrt(x: jax.Array) -> jax.Array:
+    """Returns the square root, whose derivative at 0 is 0 instead of infinite."""
+    return jnp.sqrt(x)
+
+
+@safe_sqrt.defjvp
+def _safe_sqrt_jvp(primals: tuple, tangents: tuple) -> tuple[jax.Array, jax.Array]:
+    root = safe_sqrt(*primals)
+    slope = jnp.where(root == 0, 0, 0.5 / jnp.where(root == 0, 1, root))
+    return root, slope * tangents[0]
 
 
 def wide_copy(x: jax.typing.ArrayLike) -> jax.Array:
@@ -135,7 +172,7 @@ def cast_like(tree: PyTree, like: PyTree) -> PyTree:
     if [x.dtype for x in leaves] == dtypes:
         return tree
     leaves = [x.astype(dtype) for x, dtype in zip(leaves, dtypes, strict=True)]
-    return structure.unflatten(lax.optimization_barrier(leaves))
+    return structure.unflatten(barrier(leaves))
 
 
 def rounded_like(x: jax.Array, like: jax.typing.ArrayLike) -> jax.Array:
@@ -236,13 +273,13 @@ def equal_on_all_workers(x: jax.Array, virtual: tuple[str, ...] = ()) -> jax.Arr
 
     `decentral_jax._programs.lockstep` finds this function's name in the jaxpr.
     """
-    return lax.pmax(x, virtual) if virtual else lax.optimization_barrier(x)
+    return lax.pmax(x, virtual) if virtual else barrier(x)
 
 
 @jax.jit
 def value_equal_on_all_workers(x: jax.Array) -> jax.Array:
     """Marks, in the same way, a loss that an optimizer reads."""
-    return lax.optimization_barrier(x)
+    return barrier(x)
 
 
 def mark_one_start(

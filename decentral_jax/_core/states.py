@@ -25,6 +25,10 @@ DEFAULTS: dict[str, Any] = {
     "joint": False,
 }
 
+# For a placeholder, `init` returns this leaf in a field whose structure depends on the
+# parameters, but is not theirs. `optax.tree.map_params` then takes that field as whole.
+NO_PARAMETERS: Any = 0
+
 
 def told(state: Any, name: str) -> Any:
     """Returns an attribute of a state, or its default."""
@@ -48,9 +52,8 @@ def children_with_paths(node: PyTree) -> list[tuple[Any, PyTree]]:
 
 def covered(params: PyTree) -> PyTree:
     """Returns a tree of `Covered` with the structure of the parameters."""
-    # A leaf tells `optax.tree_map_params` that this field holds no parameters.
     if is_placeholder(params):
-        return 0
+        return NO_PARAMETERS
     # Trainers expect an array in each variable of nnx, so none of those may remain.
     return jax.tree.map(lambda _: Covered(), values(params))
 

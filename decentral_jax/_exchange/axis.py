@@ -175,7 +175,7 @@ class WorkerAxis(BoundAxis):
         if not is_narrow(tree):
             return self.mean(tree), jax.tree.map(jnp.zeros_like, tree)
         # Join small leaves in all layouts alike.
-        arrays, unpack = packed(tree, None, ALL_REDUCE_BUCKET_BYTES)
+        arrays, unpack = packed(self.varying(tree), None, ALL_REDUCE_BUCKET_BYTES)
         means, added = zip(*map(self._rounded_mean, arrays), strict=True)
         return unpack(means), unpack(added)
 

@@ -11,12 +11,11 @@ Results of branches are marked as varying over the mesh axes, so that the branch
 `cond` and the carry of a `scan` have one type under `shard_map(check_vma=True)`.
 """
 
-import contextlib
 import dataclasses
 import functools
 import math
 from collections.abc import Callable, Sequence
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -25,7 +24,16 @@ from jax import lax
 from decentral_jax._core.checks import check_axis_name, warn_inside_multi_steps
 from decentral_jax._core.jax_private import bound_axis_names
 from decentral_jax._core.numbers import PyTree, equal_on_all_workers
+from decentral_jax._core.varying import (
+    Axes,
+    are_typed,
+    declared_equal,
+    of_one_type,
+    varying_along,
+    varying_axes,
+)
 from decentral_jax._exchange import devices
+from decentral_jax._exchange.model_axes import model_axes
 
 AxisName = str | tuple[str, ...]
 Tree = TypeVar("Tree")
@@ -147,16 +155,16 @@ class BoundAxis:
 
     def varying(self, tree: Tree) -> Tree:
         """Marks arrays as different on each worker for `shard_map(check_vma=True)`."""
+        return varying_along(jax.tree.map(jnp.asarray, tree), self.mesh)
 
-        def mark(x):
-            x = jnp.asarray(x)
-            for name in self.mesh:
-                # It fails where x already varies; JAX offers no stable way to ask.
-                with contextlib.suppress(ValueError):
-                    x = lax.pcast(x, name, to="varying")
-            return x
+    def model_axes(self, tree: PyTree, shared: jax.Array) -> Axes:
+        """Returns the axes of a user's `shard_map` that split the leaves of a worker.
 
-        return jax.tree.map(mark, tree)
+        If all leaves vary along an axis, it may also have independent groups of
+        workers. It splits them only if `shared`, of the state, is equal along it.
+        """
+        splitting = model_axes(tree) | (varying_axes(tree) - varying_axes(shared))
+        return splitting - set(self.mesh)
 
     def uniform_cond(
         self,
@@ -170,16 +178,26 @@ class BoundAxis:
         `due` is a Boolean scalar computed from `unvmap`. It is not batched, so `vmap`
         does not turn the `lax.cond` into a select that runs both branches.
         """
-        return lax.cond(due, *self.marked([then, otherwise]), *operands)
+        branches = self._marked([then, otherwise], operands)
+        return lax.cond(declared_equal(due, self.mesh), *branches, *operands)
 
-    def marked(
-        self, branches: Sequence[Callable[..., PyTree]]
+    def uniform_switch(
+        self, index: Any, branches: Sequence[Callable[..., PyTree]], *operands: PyTree
+    ) -> PyTree:
+        """Performs `uniform_cond` with any number of branches."""
+        branches = self._marked(branches, operands)
+        return lax.switch(declared_equal(index, self.mesh), branches, *operands)
+
+    def _marked(
+        self, branches: Sequence[Callable[..., PyTree]], operands: Sequence[PyTree]
     ) -> list[Callable[..., PyTree]]:
         """Returns branches of a conditional whose results are marked as varying."""
-        return [
+        marked = [
             lambda *operands, branch=branch: self.varying(branch(*operands))
             for branch in branches
         ]
+        others = set(jax.sharding.get_abstract_mesh().manual_axes) - set(self.mesh)
+        return of_one_type(marked, *operands) if others and are_typed() else marked
 
     def cond_every(
         self,
@@ -223,7 +241,7 @@ class BoundAxis:
         now = self.unvmap(count) % period
         which = sum(i * (now == x).astype(jnp.int32) for i, x in enumerate(steps, 1))
         branches = [functools.partial(run, step) for step in (None, *steps)]
-        return lax.switch(which, self.marked(branches), *operands)
+        return self.uniform_switch(which, branches, *operands)
 
 
 def _remedy(names: tuple[str, ...]) -> str:

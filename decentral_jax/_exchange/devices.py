@@ -22,6 +22,7 @@ from jax import lax
 from jax.sharding import PartitionSpec
 
 from decentral_jax._core.numbers import PyTree, widened
+from decentral_jax._core.varying import map_groups
 from decentral_jax._exchange.plans import Edge
 
 # On TPU, XLA replaces an all-gather by an all-reduce, which sends twice the bytes, if
@@ -153,7 +154,7 @@ def _in_few_hops(
         # XLA gathers a worker's parts for these collectives anyway. Let it do so first,
         # and not for each copy.
         bits = lax.with_sharding_constraint(bits, PartitionSpec())
-    bits = _as_one_array(direct, bits) if len(bits) > 1 else [*map(direct, bits)]
+    bits = map_groups(functools.partial(_as_one_array, direct), bits)
     arrived = {
         i: lax.optimization_barrier(_from_bits(native, x, y))
         for (i, x), y in zip(small.items(), bits, strict=True)
@@ -165,6 +166,8 @@ def _in_few_hops(
 
 def _as_one_array(collective: Move, arrays: list[jax.Array]) -> list[jax.Array]:
     """Applies a collective along the first axis to the joined bytes of integers."""
+    if len(arrays) == 1:
+        return [collective(*arrays)]
     own = [lax.bitcast_convert_type(x, jnp.uint8) for x in arrays]
     rows = [x.reshape(len(x), -1) for x in own]
     arrived = collective(jnp.concatenate(rows, 1))

@@ -13,7 +13,8 @@ import jax
 import optax
 from jax.sharding import AxisType, PartitionSpec
 
-from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.jax_private import bound_axis_names
+from decentral_jax._core.numbers import PyTree, with_zeros_for_shapes
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -41,8 +42,9 @@ def _needs_auto_axes(tree: PyTree) -> bool:
     if not mesh.explicit_axes:
         return False
     # In a `shard_map` with Explicit axes left, JAX fails to sum over a `vmap` axis.
+    # If one of them splits a `vmap` axis, the types inside the map do not show it.
     arrays = (x for x in jax.tree.leaves(tree) if isinstance(x, jax.Array))
-    return bool(mesh.manual_axes) or any(
+    return bool(mesh.manual_axes or bound_axis_names()) or any(
         any(jax.typeof(x).sharding.spec) for x in arrays
     )
 
@@ -91,6 +93,9 @@ def for_any_axes(
 ) -> optax.GradientTransformationExtraArgs:
     """Constructs a transformation whose `update` runs by `split_by_xla`."""
 
+    def init_fn(params):
+        return init(with_zeros_for_shapes(params))
+
     def update_fn(updates, state, params=None, **extra_args):
         if _needs_auto_axes((updates, state, params, extra_args)):
             extra_args = {
@@ -103,4 +108,4 @@ def for_any_axes(
 
         return split_by_xla(call, (updates, state), updates, state, params, extra_args)
 
-    return optax.GradientTransformationExtraArgs(init, update_fn)
+    return optax.GradientTransformationExtraArgs(init_fn, update_fn)

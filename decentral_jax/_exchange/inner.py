@@ -18,6 +18,8 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from decentral_jax._core.checks import check_axis_name, check_int
 from decentral_jax._core.numbers import PyTree, wide
+from decentral_jax._core.varying import Axes, groups_by_type
+from decentral_jax._exchange.model_axes import model_axes
 
 # A tree of partition specs, of which each applies to a subtree; a function from an
 # array, without worker axes, to its spec; or None for arrays that are not split.
@@ -149,9 +151,6 @@ def names_in(entry: str | tuple[str, ...] | None) -> tuple[str, ...]:
     return entry if isinstance(entry, tuple) else (entry,)
 
 
-Axes = frozenset[str]
-
-
 class _Parts(NamedTuple):
     """Which inner axes split the arrays on whose parts an algorithm runs."""
 
@@ -186,6 +185,11 @@ def running_on_parts(
     return _running_on(_Parts(by_path, {}))
 
 
+def summing_over(axes: Axes) -> contextlib.AbstractContextManager[None]:
+    """Marks that these axes of a user's `shard_map`, if any, split all arrays."""
+    return _running_on(_Parts({(): axes}, {})) if axes else contextlib.nullcontext()
+
+
 def as_leaves(tree: PyTree) -> contextlib.AbstractContextManager[None]:
     """Remembers how the arrays of a tree are split, for whoever gets only a list."""
     by_path = _present_parts().by_path
@@ -212,7 +216,7 @@ def groups_that_may_join(name: str, leaves: Sequence[Any]) -> list[list[int]]:
     by_id = _present_parts().by_id
     if not all(id(x) in by_id for x in leaves):
         check_may_join(name)
-        return [list(range(len(leaves)))]
+        return groups_by_type(leaves)
     groups: dict[Axes, list[int]] = {}
     for number, x in enumerate(leaves):
         groups.setdefault(by_id[id(x)], []).append(number)
@@ -248,7 +252,8 @@ def on_all_parts(condition: jax.Array) -> jax.Array:
 def all_finite(tree: PyTree) -> jax.Array:
     """Returns whether all entries are finite, on all devices of this worker."""
     leaves = jax.tree.leaves(tree)
-    return on_all_parts(jnp.stack([jnp.isfinite(x).all() for x in leaves]).all())
+    with summing_over(model_axes(leaves)):
+        return on_all_parts(jnp.stack([jnp.isfinite(x).all() for x in leaves]).all())
 
 
 def sum_over_parts(x: jax.Array) -> jax.Array:

@@ -13,7 +13,6 @@ from collections.abc import Callable, Sequence
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax import lax
 
 from decentral_jax._core.numbers import PyTree, wide, widened
 from decentral_jax._exchange.axis import WorkerAxis
@@ -73,9 +72,8 @@ def send(
         parts += [empty] * (len(rows) - len(parts))
         return tuple(map(_padded, parts, rows))
 
-    # An array of no rows is a constant, and its padding does not vary.
-    branches = axis.marked([functools.partial(receive, plan) for plan in plans])
-    return lax.switch(_position(len(plans), axis, step), branches, block)
+    branches = [functools.partial(receive, plan) for plan in plans]
+    return axis.uniform_switch(_position(len(plans), axis, step), branches, block)
 
 
 def _padded(tree: PyTree, rows: int) -> PyTree:
@@ -132,7 +130,7 @@ def weigh(
     if len(plans) == 1 or single or axis.num_devices == 1:
         return axis.varying(add_all(plans, block, received, t))
     branches = [functools.partial(add_all, [plan]) for plan in plans]
-    return lax.switch(t, branches, block, received)
+    return axis.uniform_switch(t, branches, block, received)
 
 
 def dense_differences(

@@ -14,6 +14,7 @@ import numpy as np
 from jax import lax
 
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.varying import varying_axes
 from decentral_jax._exchange.binding import BoundAxis
 from decentral_jax._exchange.devices import are_split
 
@@ -41,7 +42,7 @@ def packed(
     additional leading axes, into a tree.
     """
     leaves, structure = jax.tree.flatten(tree)
-    leaves = [jnp.asarray(leaf) for leaf in leaves]
+    leaves = [*map(jnp.asarray, leaves)] if axis is None else axis.varying(leaves)
     if axis is not None and axis.num_devices == 1:
         alone_from = SMALL_BYTES if len(leaves) >= MANY else 0
     if are_split():
@@ -53,15 +54,16 @@ def packed(
 def joined(
     leaves: list[jax.Array], alone_from: float
 ) -> tuple[list[jax.Array], Callable[[Sequence[jax.Array]], list[jax.Array]]]:
-    """Joins arrays of fewer than `alone_from` bytes into one vector per dtype.
+    """Joins arrays of fewer than `alone_from` bytes into one vector per type.
 
     The second result splits arrays of these shapes again; see `packed`.
     """
-    # Numbers of the leaves, by the number of a large leaf or the dtype of small ones.
+    # Numbers of the leaves, by the number of a large leaf or the type of small ones.
     buckets: dict[Any, list[int]] = {}
     for i, leaf in enumerate(leaves):
         big = leaf.size * leaf.dtype.itemsize >= alone_from
-        buckets.setdefault(i if big else leaf.dtype, []).append(i)
+        kind = leaf.dtype, varying_axes(leaf)
+        buckets.setdefault(i if big else kind, []).append(i)
     members = list(buckets.values())
 
     # A bucket of one leaf keeps its shape; others become one vector.
@@ -178,11 +180,11 @@ def stacked(
     """
     groups: dict[Any, list[int]] = {}
     for i, arrays in enumerate(zip(*lists, strict=True)):
-        types = tuple((x.shape, x.dtype) for x in arrays)
+        types = tuple((x.shape, x.dtype, varying_axes(x)) for x in arrays)
         groups.setdefault(types, []).append(i)
     members: list[list[int]] = []
     for types, group in groups.items():
-        size = max(math.prod(shape) * dtype.itemsize for shape, dtype in types)
+        size = max(math.prod(shape) * dtype.itemsize for shape, dtype, _ in types)
         together = len(group) >= MANY and 0 < size < SMALL_BYTES and not are_split()
         members += [group] if together else [[i] for i in group]
     members.sort()  # by their first arrays: if none are stacked, the order stays

@@ -34,7 +34,7 @@ KINDS = {
 GATHER_MARKER = "gather_in_one_hop"
 
 # Primitives that do not change a number that is equal on all workers.
-UNCHANGED = ("pmax", "pmin", "pvary", "optimization_barrier")
+UNCHANGED = ("pmax", "pmin", "pvary", "declared_equal", "optimization_barrier")
 
 # Primitives that name an axis, but send nothing along it.
 SENDS_NOTHING = (

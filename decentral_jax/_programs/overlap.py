@@ -85,7 +85,11 @@ class CutStep:
 
     def messages(self, leaves: Sequence[jax.Array]) -> dict[int, jax.Array]:
         """Runs the exchange, and returns what the rest needs of it."""
-        return self._run_early(self._messages, leaves)
+        # Flax's transforms return the parameters that they have read, so the messages
+        # can seem to need the model. If they return no more of it, `jit` drops it.
+        of_gradient = {x for eqn in self._gradient for x in eqn.outvars}
+        results = self._run_early(self._messages, leaves)
+        return {k: x for k, x in results.items() if self._handed[k] not in of_gradient}
 
     def gradient(self, leaves: Sequence[jax.Array]) -> dict[int, jax.Array]:
         """Computes the gradient, and returns what the rest needs of that."""

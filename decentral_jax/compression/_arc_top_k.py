@@ -8,6 +8,7 @@ from jax import lax
 
 from decentral_jax._core.checks import check_int
 from decentral_jax._core.numbers import PyTree, power_of_two_near, wide
+from decentral_jax._core.varying import barrier
 from decentral_jax.compression._base import Exchange, Leaves, check_ratio, share
 
 
@@ -44,7 +45,7 @@ class ArcTopK:
         # Second exchange: these rows, and the leaves that are sent uncompressed.
         sent = [_matrix(x)[rows[i]] if i in rows else x for i, x in enumerate(leaves)]
         # In half precision, XLA may otherwise skip the rounding of the leaves.
-        sent = lax.optimization_barrier(sent)
+        sent = barrier(sent)
         mean, added = exchange.rounded_mean(sent)
         own = [wide(x) + wide(d) for x, d in zip(sent, added, strict=True)]
         for i, selected in rows.items():

@@ -18,6 +18,7 @@ from jax.flatten_util import ravel_pytree
 
 from decentral_jax._core.checks import check_interval
 from decentral_jax._core.numbers import PyTree, cast_like, is_narrow, wide, widened
+from decentral_jax._core.varying import barrier, groups_by_type
 from decentral_jax._exchange.devices import on_tpu
 from decentral_jax._exchange.inner import check_may_join
 from decentral_jax._exchange.packing import stacked
@@ -190,7 +191,7 @@ class Codec:
         if self.linear and is_narrow(payloads):
             # The rounding of the mean is an error to be fed back, too. Without the
             # barrier, XLA may skip the rounding of this worker's own payloads.
-            payloads = lax.optimization_barrier(payloads)
+            payloads = barrier(payloads)
             mean, added = exchange.rounded_mean(payloads)
             own = [
                 wide(x) + wide(d)
@@ -248,7 +249,7 @@ class Codec:
         if total.shape == like.shape:
             return total
         # Otherwise, XLA on TPU finds the place of each entry while it adds.
-        return lax.optimization_barrier(total).reshape(like.shape)
+        return barrier(total).reshape(like.shape)
 
     def _own(self, payload: PyTree, x: jax.Array) -> jax.Array:
         """Decompresses the payload of `x`, if the codec is not linear."""
@@ -301,8 +302,16 @@ class Codec:
                 "whole_model=True needs leaves of one dtype, got "
                 f"{sorted(map(str, dtypes))}: cast them, or compress leaf by leaf."
             )
-        flat, unravel = ravel_pytree(leaves)
-        return [flat], lambda arrays: unravel(arrays[0])
+        groups = groups_by_type(leaves) or [[]]
+        raveled = [ravel_pytree([leaves[i] for i in group]) for group in groups]
+
+        def unflatten(arrays):
+            by_number = {}
+            for group, (_, unravel), x in zip(groups, raveled, arrays, strict=False):
+                by_number.update(zip(group, unravel(x), strict=True))
+            return [by_number[i] for i in range(len(leaves))]
+
+        return [vector for vector, _ in raveled], unflatten
 
 
 class Encoded(NamedTuple):

@@ -11,6 +11,7 @@ from jax import lax
 
 from decentral_jax._core.checks import check_bool
 from decentral_jax._core.numbers import PyTree, power_of_two_near, wide, widened
+from decentral_jax._core.varying import barrier
 from decentral_jax._exchange.inner import groups_that_may_join
 from decentral_jax._exchange.packing import joined, stacked
 from decentral_jax.compression._base import Codec, Exchange, Leaves, check_codec
@@ -123,7 +124,7 @@ class Bidirectional:
         means = decoded(self.back, payloads)
         # What the second compression removes is still to be sent by this worker, whose
         # share in the mean is 1 / n.
-        errors = lax.optimization_barrier(
+        errors = barrier(
             [n * (wide(own_row(x)) - y) for x, y in zip(means, averages, strict=True)]
         )
         own = [

@@ -4,10 +4,10 @@ import dataclasses
 
 import jax
 import jax.numpy as jnp
-from jax import lax
 
 from decentral_jax._core.checks import check_int
 from decentral_jax._core.numbers import PyTree, wide, widened
+from decentral_jax._core.varying import barrier
 from decentral_jax.compression._base import (
     Exchange,
     Leaves,
@@ -58,7 +58,7 @@ class LowRank:
         # Second exchange: right factors, which are also the memory for the next step.
         lefts = list(map(orthonormal, lefts))
         # In half precision, XLA may otherwise skip the rounding of these factors.
-        rights = lax.optimization_barrier(list(map(self.right, matrices, lefts)))
+        rights = barrier(list(map(self.right, matrices, lefts)))
         means, added = exchange.rounded_mean(rights)
         rights = [wide(x) + wide(d) for x, d in zip(rights, added, strict=True)]
         pairs = []

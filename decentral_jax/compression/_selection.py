@@ -149,8 +149,21 @@ def _window(
     return jnp.concatenate([tail, rows[:count]]), first
 
 
-@jax.custom_batching.custom_vmap
+@jax.custom_jvp
 def _write(x: jax.Array, block: jax.Array, start: tuple[jax.Array, ...]) -> jax.Array:
+    """Performs `_overwrite`, which has no derivative in reverse mode."""
+    return _overwrite(x, block, start)
+
+
+@_write.defjvp
+def _write_jvp(primals, tangents):
+    return _write(*primals), _overwrite.fun(*tangents[:2], primals[2])
+
+
+@jax.custom_batching.custom_vmap
+def _overwrite(
+    x: jax.Array, block: jax.Array, start: tuple[jax.Array, ...]
+) -> jax.Array:
     """Overwrites a block of the last axes, in place if XLA can.
 
     By default, `vmap` turns `dynamic_update_slice` into a scatter, for which XLA copies
@@ -163,20 +176,20 @@ def _write(x: jax.Array, block: jax.Array, start: tuple[jax.Array, ...]) -> jax.
     return lax.dynamic_update_slice(x, block, (*lead, *start))
 
 
-@_write.def_vmap
-def _write_mapped(axis_size, in_batched, x, block, start):
+@_overwrite.def_vmap
+def _overwrite_mapped(axis_size, in_batched, x, block, start):
     x_batched, block_batched, start_batched = in_batched
     # An outer `vmap` over runs with different keys: use the default rule.
     if any(start_batched):
         axes = jax.tree.map(lambda batched: 0 if batched else None, tuple(in_batched))
-        mapped = jax.vmap(_write.fun, in_axes=axes, axis_size=axis_size)
+        mapped = jax.vmap(_overwrite.fun, in_axes=axes, axis_size=axis_size)
         return mapped(x, block, start), True
     # The start is shared: write the block of every worker along the last axes.
     if not x_batched:
         x = jnp.broadcast_to(x, (axis_size, *x.shape))
     if not block_batched:
         block = jnp.broadcast_to(block, (axis_size, *block.shape))
-    return _write(x, block, start), True
+    return _overwrite(x, block, start), True
 
 
 @dataclasses.dataclass(frozen=True)

@@ -10,11 +10,19 @@ import optax
 
 from decentral_jax._core.checks import check_axis_name, check_weight
 from decentral_jax._core.nnx import values
-from decentral_jax._core.numbers import PyTree, starting_copy, weighted, wide, widest
+from decentral_jax._core.numbers import (
+    PyTree,
+    safe_sqrt,
+    starting_copy,
+    weighted,
+    wide,
+    widest,
+)
 from decentral_jax._core.states import received_params
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax._exchange.inner import for_squared_norm, sum_over_parts
+from decentral_jax._exchange.model_axes import counted_once, summed_over
 from decentral_jax._exchange.packing import stacked
 from decentral_jax.transforms._checked import check_exchange, states_in
 from decentral_jax.transforms._error_feedback import (
@@ -100,8 +108,10 @@ def measure_agreement(
             )
         scaled = partial(for_squared_norm, "The agreement of dj.measure_agreement")
         trees = scaled(updates), list(map(scaled, residuals)), scaled(mean)
-        norms = sum_over_parts(jnp.stack([_squared_norm(x, dtype) for x in trees]))
         axis = WorkerAxis.bind(axis_name)
+        axes = axis.model_axes(updates, state.agreement)
+        norms = jnp.stack([_squared_norm(x, dtype) for x in counted_once(trees, axes)])
+        norms = summed_over(sum_over_parts(norms), axes)
         if worker_share is None:
             change, residual = axis.mean_of_few(norms[:2])
             scaled_change = change
@@ -115,7 +125,7 @@ def measure_agreement(
             terms = jnp.concatenate([change, weighted(norms[:2], share)])
             change, scaled_change, residual = axis.mean_of_few(terms)
         agreement = _ratio(norms[2], change)
-        residual = jnp.sqrt(_ratio(residual, scaled_change))
+        residual = safe_sqrt(_ratio(residual, scaled_change))
         return mean, AgreementState(agreement, residual, new)
 
     return for_any_axes(init_fn, update_fn)

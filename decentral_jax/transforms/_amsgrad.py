@@ -12,7 +12,7 @@ from decentral_jax._core.checks import (
     check_learning_rate,
     require_params,
 )
-from decentral_jax._core.numbers import fitted, wide, wide_zeros
+from decentral_jax._core.numbers import fitted, safe_sqrt, wide, wide_zeros
 from decentral_jax.transforms._stacks import Elementwise
 
 __all__ = ["ScaleByAmsgradState", "amsgrad", "project"]
@@ -143,7 +143,7 @@ def _scale_by_amsgrad(
         factor = jnp.sqrt(second) / first
 
         def direction(m, v, g):
-            root = jnp.sqrt(v) + fitted(eps, v)
+            root = safe_sqrt(v) + fitted(eps, v)
             # With eps = 0, an entry without gradients so far would yield 0 / 0.
             step = factor.astype(m.dtype) * m / jnp.where(root > 0, root, 1)
             return step.astype(jnp.result_type(g))

@@ -21,6 +21,7 @@ from decentral_jax._core.numbers import (
     advance,
     fitted,
     mark_one_start,
+    rows_of_zeros,
     starting_copy,
     wide,
     wide_copy,
@@ -231,7 +232,7 @@ class _Plan:
         """Returns the room for the iterates that the master must keep."""
         if not self.depth:
             return ()
-        return jax.tree.map(lambda x: jnp.zeros((self.depth, *x.shape), x.dtype), tree)
+        return jax.tree.map(lambda x: rows_of_zeros(self.depth, x), tree)
 
     def remember(
         self, recent: PyTree, k: jax.Array, old: PyTree, new: PyTree, wanted: jax.Array
@@ -366,7 +367,7 @@ def delay_gradients(
     rows = int(delays.max()) + 1
 
     def init_fn(params):
-        recent = jax.tree.map(lambda x: jnp.zeros((rows, *x.shape), x.dtype), params)
+        recent = jax.tree.map(lambda x: rows_of_zeros(rows, x), params)
         return DelayState(jnp.zeros([], jnp.int32), recent)
 
     def update_fn(updates, state, params=None, **extra_args):

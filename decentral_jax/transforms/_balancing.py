@@ -5,16 +5,20 @@ product with the running sum is not positive. They are given as lists of leaves,
 `[..., size]`; or as pairs, `[..., 2, size]`, whose differences are the vectors.
 """
 
+import contextlib
 import functools
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import jax
 import jax.numpy as jnp
 from jax import lax
 
 from decentral_jax._core.numbers import widened
+from decentral_jax._core.varying import Axes, varying_along, varying_axes
 from decentral_jax._exchange.axis import WorkerAxis
+from decentral_jax._exchange.inner import splitting_axes, sum_over_parts, summing_over
+from decentral_jax._exchange.model_axes import counted_once
 
 # Leaves of fewer entries are joined: this saves more time in operations than the copy
 # costs. Operations start faster on CPUs. The running sum has leaves of at least `SMALL`
@@ -31,10 +35,27 @@ def size_and_dtype(leaves: Leaves) -> tuple[int, jnp.dtype]:
     return sum(x.size for x in leaves), functools.reduce(jnp.promote_types, dtypes)
 
 
+@contextlib.contextmanager
+def on_model_axes(rows: Leaves, axes: Axes, has_parts: bool) -> Iterator[Leaves]:
+    """Yields vectors for which the devices along model axes choose the same signs.
+
+    If `init` has seen a device's parts of the parameters, the running sum `has_parts`,
+    too, and the devices add their inner products. Otherwise, they gather the vectors.
+    """
+
+    def whole(x):
+        for name in sorted(axes & varying_axes(x)):
+            x = lax.all_gather(x, name, axis=x.ndim - 1, tiled=True, to="invarying")
+        return x
+
+    with summing_over(axes if has_parts else frozenset()):
+        yield counted_once(rows, axes) if has_parts else [*map(whole, rows)]
+
+
 def _products(xs: Leaves, ys: Leaves) -> jax.Array:
     """Returns the inner products `[a, b]` of vectors `[a, size]` and `[b, size]`."""
     products = functools.partial(jnp.tensordot, axes=(1, 1), precision="highest")
-    return functools.reduce(jnp.add, map(products, xs, ys))
+    return sum_over_parts(functools.reduce(jnp.add, map(products, xs, ys)))
 
 
 def _sign(product: jax.Array, counts: jax.Array) -> jax.Array:
@@ -61,6 +82,7 @@ def balance(
     `joined`. `at` returns the indices in `rows` of a vector, given its number in the
     sequence.
     """
+    running = varying_along(running, varying_axes(rows))
     axes = len(at(jnp.zeros([], jnp.int32)))
 
     def in_groups(size, small):
@@ -153,7 +175,9 @@ def _in_groups(
         return running, lax.dynamic_update_slice(signs, jnp.stack(chosen), (size * i,))
 
     dtype = functools.reduce(jnp.promote_types, (r.dtype for r in running))
-    signs = axis.varying(jnp.zeros(counts.shape, dtype))
+    running = axis.varying(running)
+    differing = varying_axes(running) - set(splitting_axes())
+    signs = varying_along(jnp.zeros(counts.shape, dtype), differing)
     sums, signs = lax.fori_loop(0, len(counts) // size, body, (running, signs))
     return signs[: len(mask)], sums
 
@@ -190,7 +214,7 @@ def balance_gathered(
         pairs = [sketched([x.astype(running.dtype) for x in pairs], sketch)]
     vectors = joined([_differences(x, 1) for x in pairs], running.dtype)
     # All workers have the same sum. Those on one device balance the vectors only once.
-    return _balance_gathered([vectors], axis.unvmap(running), complete, axis)
+    return _balance_gathered([vectors], axis.of_device(running)[0], complete, axis)
 
 
 def _balance_gathered(

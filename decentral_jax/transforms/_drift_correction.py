@@ -24,7 +24,7 @@ from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax.compression import Compressor
 from decentral_jax.compression._base import check_compressor
 from decentral_jax.transforms._checked import checked
-from decentral_jax.transforms._stacks import average_compressed
+from decentral_jax.transforms._stacks import average_compressed, first_memory
 
 __all__ = ["DriftCorrectionState", "drift_correction"]
 
@@ -97,7 +97,7 @@ def drift_correction(
 
     def init_fn(params):
         correction, total = (jax.tree.map(wide_zeros, params) for _ in range(2))
-        memory = compressor.init(jax.tree.leaves(params))
+        memory = first_memory(compressor, params)
         return DriftCorrectionState(jnp.zeros([], jnp.int32), correction, total, memory)
 
     # `dj.send_less` passes `_summed_steps` if the sum has begun with another period.

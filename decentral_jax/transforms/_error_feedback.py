@@ -6,7 +6,6 @@ from typing import Any, Literal, NamedTuple, get_args
 import jax
 import jax.numpy as jnp
 import optax
-from jax import lax
 
 from decentral_jax._core.checks import (
     check_axis_name,
@@ -31,6 +30,7 @@ from decentral_jax._core.numbers import (
     wide_copy,
     wide_zeros,
 )
+from decentral_jax._core.varying import barrier
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax.compression import Compressor
@@ -41,7 +41,11 @@ from decentral_jax.compression._base import (
     selection_in,
     stacked_for,
 )
-from decentral_jax.transforms._stacks import Elementwise, average_compressed
+from decentral_jax.transforms._stacks import (
+    Elementwise,
+    average_compressed,
+    first_memory,
+)
 
 __all__ = ["AveragedState", "DetachedState", "ResidualState", "error_feedback"]
 
@@ -216,7 +220,7 @@ def error_feedback(
         params = require_params(params, "error_feedback")
         check_trees("params", params)
         count = jnp.zeros([], jnp.int32)
-        memory = compressor.init(jax.tree.leaves(params))
+        memory = first_memory(compressor, params)
         zeros, copies = (jax.tree.map(make, params) for make in (wide_zeros, wide_copy))
         # Keep as few copies as possible; see the docstring.
         if keeps_no_model:
@@ -311,7 +315,7 @@ def _update_attached(
     (keys, es, us), unstack = _stacked(rule, state, axis, es, us)
     sent = list(map(taken, keys, es, us))
     # Read the residual before writing it, so that XLA does not have to copy it.
-    es, sent = lax.optimization_barrier((es, sent))
+    es, sent = barrier((es, sent))
     moved = list(map(each(codec.decompress), keys, axis.mean(sent), es))
     es = list(map(left, keys, es, us))
     return unstack(moved), ResidualState(count, unstack(es), state.memory)

@@ -21,7 +21,7 @@ from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax.compression import Compressor
 from decentral_jax.compression._base import check_compressor
 from decentral_jax.transforms._checked import checked
-from decentral_jax.transforms._stacks import average_compressed
+from decentral_jax.transforms._stacks import average_compressed, first_memory
 
 __all__ = ["ErrorResetState", "error_reset"]
 
@@ -95,9 +95,9 @@ def error_reset(
     check_axis_name(axis_name)
 
     def init_fn(params):
-        shared, leaves = jax.tree.map(wide_copy, params), jax.tree.leaves(params)
+        shared = jax.tree.map(wide_copy, params)
         error = jax.tree.map(wide_zeros, params) if is_narrow(params) else ()
-        memory = compressor.init(leaves), reset_compressor.init(leaves)
+        memory = tuple(first_memory(x, params) for x in (compressor, reset_compressor))
         return ErrorResetState(jnp.zeros([], jnp.int32), shared, error, memory)
 
     def update_fn(updates, state, params, **extra_args):

@@ -25,6 +25,7 @@ from decentral_jax._rules.tiles import Mergers, Tiles
 from decentral_jax._rules.turns import steps_left
 from decentral_jax.transforms._agreement import AgreementState
 from decentral_jax.transforms._checked import checked
+from decentral_jax.transforms._joined_leaves import joining_leaves
 
 __all__ = ["FlatExchangeState", "flat_exchange"]
 
@@ -126,7 +127,8 @@ def flat_exchange(
         measured = state.measured._replace(agreement=agreement)
         return updates, FlatExchangeState(steps, momentum, measured)
 
-    return checked("flat_exchange", init_fn, update_fn, like="momentum")
+    update = joining_leaves(update_fn, axis_name)
+    return checked("flat_exchange", init_fn, update, like="momentum")
 
 
 def exchanged_bytes(params: optax.Params, num_workers: int = 1) -> int:

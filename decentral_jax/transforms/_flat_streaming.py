@@ -22,6 +22,7 @@ from decentral_jax._rules.outer_step import displacement
 from decentral_jax._rules.tile_fragments import Box, Panels, resized, tile_numbers
 from decentral_jax._rules.turns import steps_left, turn_after
 from decentral_jax.transforms._checked import checked
+from decentral_jax.transforms._joined_leaves import joining_leaves
 from decentral_jax.transforms._streaming import (
     first_state,
     send_to_mergers,
@@ -68,7 +69,7 @@ def stream_flat_changes(
 
         def send():
             readers = [functools.partial(_read, x, like) for x in boxes]
-            fragment = lax.switch(turn, axis.marked(readers), common, momentum, own)
+            fragment = axis.uniform_switch(turn, readers, common, momentum, own)
             remaining = steps_left(steps_done, num_steps)
             step = functools.partial(
                 rule.outer_step, rule=RULE, steps=period, remaining=remaining
@@ -105,7 +106,8 @@ def stream_flat_changes(
         state = with_first_model(state, params, period, axis)
         return updates, state._replace(count=count)
 
-    return checked("send_less", first_state, update_fn, like="common", weighted=True)
+    update = joining_leaves(update_fn, axis_name)
+    return checked("send_less", first_state, update, like="common", weighted=True)
 
 
 def _padded_rows(panels: Panels, fragments: int, num_workers: int) -> int:

@@ -20,6 +20,7 @@ from decentral_jax.transforms._balancing import (
     balance_apart,
     balance_gathered,
     balance_here,
+    on_model_axes,
     size_and_dtype,
 )
 from decentral_jax.transforms._ordering import Step, ordering
@@ -85,7 +86,8 @@ def grab(
             (g.astype(m.dtype) - m).reshape(batch, -1)
             for g, m in zip(step.gradients, sums.mean, strict=True)
         ]
-        signs, running = balance(rows, sums.running, counts, step.axis)
+        with on_model_axes(rows, step.model_axes, has_parts=True) as rows:
+            signs, running = balance(rows, sums.running, counts, step.axis)
         # Sign 1 takes the next free slot from the front, sign -1 the next one from the
         # back. `before` is the number of earlier examples at the front.
         front = (signs > 0).astype(jnp.int32)
@@ -212,7 +214,14 @@ def d_grab(
         return balance_slices(pairs, running, complete, axis)
 
     return _of_pairs(
-        "d_grab", num_examples, odd_batches, length, together, axis_name, for_all=True
+        "d_grab",
+        num_examples,
+        odd_batches,
+        length,
+        together,
+        axis_name,
+        for_all=True,
+        is_sketched=sketch is not None,
     )
 
 
@@ -233,6 +242,7 @@ def _of_pairs(
     balance_pairs: Callable[..., tuple[jax.Array, jax.Array]],
     axis_name: AxisName,
     for_all: bool = False,
+    is_sketched: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
     """Constructs an order from balanced pairs; `length` is that of the running sum."""
 
@@ -243,9 +253,12 @@ def _of_pairs(
 
     def place(step, following, sums):
         pairs, pending = pairs_of(step, sums.pending, odd_batches, name)
-        signs, running = balance_pairs(
-            pairs.gradients, sums.running, pairs.complete, step.axis
-        )
+        size = sum(x.shape[-1] for x in pairs.gradients)
+        has_parts = not is_sketched and sums.running.size == length(size)
+        with on_model_axes(pairs.gradients, step.model_axes, has_parts) as rows:
+            signs, running = balance_pairs(
+                rows, sums.running, pairs.complete, step.axis
+            )
         following = put_pairs(following, pairs, signs, step.order)
         return following, PairBalance(running, pending)
 

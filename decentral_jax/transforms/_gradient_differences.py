@@ -12,7 +12,7 @@ from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax.compression import Compressor
 from decentral_jax.compression._base import check_compressor
 from decentral_jax.transforms._checked import checked
-from decentral_jax.transforms._stacks import average_compressed
+from decentral_jax.transforms._stacks import average_compressed, first_memory
 
 __all__ = ["GradientDifferencesState", "gradient_differences"]
 
@@ -68,7 +68,7 @@ def gradient_differences(
 
     def init_fn(params):
         estimate, mean = (jax.tree.map(wide_zeros, params) for _ in range(2))
-        memory = compressor.init(jax.tree.leaves(params))
+        memory = first_memory(compressor, params)
         count = jnp.zeros([], jnp.int32)
         return GradientDifferencesState(count, estimate, mean, memory)
 

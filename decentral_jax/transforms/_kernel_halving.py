@@ -10,7 +10,12 @@ from jax import lax
 
 from decentral_jax._core.checks import check_int
 from decentral_jax._exchange.axis import AxisName
-from decentral_jax.transforms._balancing import balance_apart, size_and_dtype
+from decentral_jax._exchange.inner import sum_over_parts
+from decentral_jax.transforms._balancing import (
+    balance_apart,
+    on_model_axes,
+    size_and_dtype,
+)
 from decentral_jax.transforms._grab import check_size, pairs_of, put_pairs
 from decentral_jax.transforms._ordering import ordering
 
@@ -87,10 +92,16 @@ def kernel_halving(
                 f"{batch + 1}."
             )
         pairs, _ = pairs_of(step, [], False, "kernel_halving")
+        size = sum(x.shape[-1] for x in pairs.gradients)
+        has_parts = sums.running.size == -(-size // n)
+        with on_model_axes(pairs.gradients, step.model_axes, has_parts) as rows:
+            return place_pairs(step, pairs._replace(gradients=rows), following, sums)
+
+    def place_pairs(step, pairs, following, sums):
         # The squared norms, and numbers i, of all workers' pairs in their sequence.
         wide = [x.astype(sums.running.dtype) for x in pairs.gradients]
         squared = sum(jnp.square(x[:, 0] - x[:, 1]).sum(-1) for x in wide)
-        squared = step.axis.gather(squared).T.reshape(-1)
+        squared = step.axis.gather(sum_over_parts(squared)).T.reshape(-1)
         worker = jnp.arange(n, dtype=jnp.int32)
         number = 1 + (n * pairs.number[:, None] + worker).reshape(-1)
         counts = jnp.repeat(step.axis.unvmap(pairs.complete), n)

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax import lax
 
 from decentral_jax._core.checks import (
     check_axis_name,
@@ -20,7 +19,9 @@ from decentral_jax._core.checks import (
     require_params,
 )
 from decentral_jax._core.nnx import values
-from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.numbers import PyTree, is_placeholder
+from decentral_jax._core.states import NO_PARAMETERS
+from decentral_jax._core.varying import Axes, barrier
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax.transforms._balancing import Leaves
@@ -102,6 +103,7 @@ class Step(NamedTuple):
     order: jax.Array  # shape=[N]: this epoch's order
     gradients: Leaves  # leaves [B, ...]
     axis: WorkerAxis
+    model_axes: Axes  # of a user's `shard_map`, whose devices must find one order
 
 
 def ordering(
@@ -129,7 +131,10 @@ def ordering(
         # No two entries share a buffer, so that the state can be donated.
         epoch, position = jnp.zeros([], jnp.int32), jnp.zeros([], jnp.int32)
         order = jnp.arange(n, dtype=jnp.int32)
-        sums = start(jax.tree.leaves(params))
+        if is_placeholder(params):
+            sums = _without_lists(start([jnp.zeros(1)]))
+        else:
+            sums = start(jax.tree.leaves(params))
         return OrderingState(epoch, position, order, jnp.copy(order), sums)
 
     def update_fn(updates, state, params=None, **extra_args):
@@ -142,12 +147,13 @@ def ordering(
         if jax.tree.leaves(state.balance):
             # Dense layers return transposed gradients. Rearrange them once: otherwise
             # XLA does so for the mean and for the balance, and needs more memory.
-            rows = lax.optimization_barrier([x.reshape(batch, -1) for x in leaves])
+            rows = barrier([x.reshape(batch, -1) for x in leaves])
             leaves = [x.reshape(y.shape) for x, y in zip(rows, leaves, strict=True)]
         # Let the method place this step's examples in the next epoch's order.
         position = axis.unvmap(state.position)
         epoch = axis.unvmap(state.epoch)
-        step = Step(epoch, position, state.order, leaves, axis)
+        model_axes = axis.model_axes(updates, state.order)
+        step = Step(epoch, position, state.order, leaves, axis, model_axes)
         following, sums = place(step, state.following, state.balance)
         # Inf or NaN would remain in the sums until the end of the epoch.
         sums = jax.tree.map(_new_if_finite, sums, state.balance)
@@ -171,6 +177,13 @@ def ordering(
         return axis.mean(mean) if for_all else mean, state
 
     return for_any_axes(init_fn, update_fn)
+
+
+def _without_lists(sums: PyTree) -> PyTree:
+    """Replaces the lists that have one array for each leaf of the parameters."""
+    return jax.tree.map(
+        lambda _: NO_PARAMETERS, sums, is_leaf=lambda x: isinstance(x, list) and bool(x)
+    )
 
 
 def _new_if_finite(new: jax.Array, old: jax.Array) -> jax.Array:

@@ -11,6 +11,7 @@ from decentral_jax._core.checks import check_int
 from decentral_jax._core.numbers import widest
 from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax._exchange.inner import check_may_join
+from decentral_jax._exchange.model_axes import model_axes, shared_like
 from decentral_jax.transforms._asynchronous import from_master
 from decentral_jax.transforms._checked import inner_optimizer
 
@@ -116,7 +117,7 @@ def ringleader(
 
         # Those who are already in the next round wait for the others.
         steps = (counts[row] > 0).all()
-        mean = unravel(total[row] / n)
+        mean = shared_like(unravel(total[row] / n), updates, model_axes(updates))
         step, new = inner.update(mean, state.inner, params, **extra_args)
         nothing = jax.tree.map(jnp.zeros_like, step), state.inner
         step, new = optax.tree.where(steps, (step, new), nothing)

@@ -9,11 +9,20 @@ import numpy as np
 import optax
 
 from decentral_jax._core.checks import check_axis_name, check_int, check_interval
-from decentral_jax._core.numbers import PyTree, advance, cast_like, fitted, wide, widest
+from decentral_jax._core.numbers import (
+    PyTree,
+    advance,
+    cast_like,
+    fitted,
+    safe_sqrt,
+    wide,
+    widest,
+)
 from decentral_jax._core.states import covered
 from decentral_jax._exchange.axis import AxisName
 from decentral_jax._exchange.gossip import bind, gossip_round, mix_decoded
 from decentral_jax._exchange.inner import check_may_join
+from decentral_jax._exchange.model_axes import counted_once, model_axes, summed_over
 from decentral_jax._exchange.plans import partial_permutations
 from decentral_jax.topology import AnyTopology, Topology, check_topology
 from decentral_jax.transforms._checked import checked
@@ -79,11 +88,13 @@ def clipped_gossip(
 def clipped(difference: PyTree, radius: float | jax.Array) -> PyTree:
     """Shortens the difference of two models to a radius; to 0 if it is not finite."""
     # That of all leaves, or of the parts that a device holds.
-    norms = [jnp.linalg.norm(d.ravel()) for d in jax.tree.leaves(difference)]
-    if not norms:
+    axes = model_axes(difference)
+    leaves = jax.tree.leaves(counted_once(difference, axes))
+    if not leaves:
         return difference
-    dtype = widest(norms)
-    norm = jnp.linalg.norm(jnp.stack([x.astype(dtype) for x in norms]))
+    dtype = widest(leaves)
+    squares = jnp.stack([jnp.square(x).sum().astype(dtype) for x in leaves])
+    norm = safe_sqrt(summed_over(squares.sum(), axes))
     # If any entry is not finite, neither is the norm.
     limit = fitted(radius, norm)
     scale = limit / jnp.maximum(norm, limit)

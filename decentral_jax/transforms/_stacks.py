@@ -12,11 +12,14 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.numbers import PyTree, is_placeholder
+from decentral_jax._core.states import NO_PARAMETERS
+from decentral_jax._exchange.axis import WorkerAxis
 from decentral_jax._exchange.inner import as_leaves
 from decentral_jax._exchange.packing import stacked
 from decentral_jax.compression import Codec, Compressor
-from decentral_jax.compression._base import Encoded, Exchange, encoded, encoded_stacks
+from decentral_jax.compression._base import Encoded, encoded, encoded_stacks
+from decentral_jax.compression._low_rank import LowRank
 
 
 @jax.tree_util.register_pytree_node_class
@@ -158,12 +161,23 @@ def on_leaves(
     return optax.GradientTransformationExtraArgs(inner.init, update)
 
 
+def first_memory(compressor: Compressor, params: PyTree) -> PyTree:
+    """Performs `compressor.init` with the leaves of a tree."""
+    if is_placeholder(params) and isinstance(compressor, LowRank):
+        return NO_PARAMETERS
+    return compressor.init(jax.tree.leaves(params))
+
+
 def average_compressed(
-    compressor: Compressor, key: jax.Array, tree: PyTree, memory: PyTree, axis: Exchange
+    compressor: Compressor,
+    key: jax.Array,
+    tree: PyTree,
+    memory: PyTree,
+    axis: WorkerAxis,
 ) -> tuple[PyTree, PyTree, PyTree]:
     """Performs `compressor.average` with the leaves of a tree, also `elementwise`."""
     how = tree.how if isinstance(tree, Stacks) else None
-    tree = how.unstacked(tree) if how else tree
+    tree = axis.varying(how.unstacked(tree) if how else tree)
     leaves, structure = jax.tree.flatten(tree)
     with as_leaves(tree):
         own, mean, memory = compressor.average(key, leaves, memory, axis)
@@ -174,13 +188,13 @@ def average_compressed(
 
 
 def encoded_tree(
-    codec: Codec, key: jax.Array, tree: PyTree, axis: Exchange
+    codec: Codec, key: jax.Array, tree: PyTree, axis: WorkerAxis
 ) -> tuple[Encoded, Callable[[list[jax.Array]], PyTree]]:
     """Performs `encoded` with the leaves of a tree, also `elementwise`.
 
     The second result makes such a tree of decoded arrays.
     """
-    leaves, structure = jax.tree.flatten(tree)
+    leaves, structure = jax.tree.flatten(axis.varying(tree))
     if isinstance(tree, Stacks):
         keys = tree.how.stack(codec.keys(key, tree.how.structure.num_leaves, axis))
         found = encoded_stacks(codec, keys, leaves, list)

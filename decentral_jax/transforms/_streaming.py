@@ -31,6 +31,7 @@ from decentral_jax._rules import block_rule as rule
 from decentral_jax._rules.turns import Fragment, Turns, steps_left, turn_after
 from decentral_jax.transforms._agreement import AgreementState
 from decentral_jax.transforms._checked import checked
+from decentral_jax.transforms._joined_leaves import joining_leaves
 
 __all__ = ["StreamingState", "stream_changes"]
 
@@ -193,7 +194,8 @@ def stream_changes(
         (updates,) = axis.switch_in_turn(stride, [(delay, arrive)], count, updates)
         return updates, state._replace(count=count)
 
-    return checked("stream_changes", init_fn, update_fn, like="common", weighted=True)
+    update = joining_leaves(update_fn, axis_name)
+    return checked("stream_changes", init_fn, update, like="common", weighted=True)
 
 
 def first_state(params: optax.Params) -> StreamingState:

@@ -21,7 +21,7 @@ FLOORS = [
     "topology traces processes _programs",
     "_exchange communication launch",
     "compression mixing faults traffic",
-    "evaluation _rules",
+    "evaluation loops _rules",
     "transforms workers",
     "algorithms checkpoints data metrics peers testing",
     "engine sites _hardware __init__",

@@ -249,29 +249,7 @@ def test_an_outer_vmap_over_runs(layout, x64):
         np.testing.assert_allclose(params[name], expected, atol=1e-12, err_msg=name)
 
 
-# JAX turns a cond on a batched counter into a select over its operands. They include
-# the constant arrays of a branch, which then vary; marking them as varying fails.
-FAILS_IN_JAX = (
-    "d_psgd_atc_schedule",
-    "dsgt_schedule",
-    "defacto_tree",
-    "qg_dsgdm_schedule",
-    "mll_sgd",
-    "mll_sgd_uneven",
-    "mll_sgd_two_hubs",
-    "hl_sgd_uneven",
-)
-
-
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=pytest.mark.xfail(raises=ValueError))
-        if name in FAILS_IN_JAX
-        else name
-        for name in ALGORITHMS
-    ],
-)
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_every_algorithm_traces_under_an_outer_vmap(name):
     tx = ALGORITHMS[name].make(0.1)
     step = LAYOUTS["shard_map"](tx.update, ALGORITHMS[name].shape)

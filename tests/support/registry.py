@@ -79,6 +79,11 @@ class Algorithm(NamedTuple):
     takes_active: bool = False
     # Whether a worker that was left out returns with nothing of its earlier steps
     forgets: bool = False
+    # Whether it looks at whole arrays, so that its results depend on how the entries
+    # are divided into leaves, and these among a worker's devices
+    sees_arrays: bool = False
+    # Why a training has no derivative, or None if it has one almost everywhere
+    no_derivative: str | None = None
 
     def optimizer(self, learning_rate, inject=lambda make: make):
         """Each worker's optimizer, from a rate or a schedule over calls of `update`."""
@@ -925,3 +930,15 @@ _mark(
     takes_active=True,
 )
 _mark("slowmo", "diloco", "diloco_fragments", takes_active=True, forgets=True)
+_mark(
+    *(name for name, x in ALGORITHMS.items() if "compressor" in x.arguments),
+    *(name for name, x in ALGORITHMS.items() if x.build is dj.send_less),
+    *(name for name, x in ALGORITHMS.items() if x.arguments.get("fragments", 1) > 1),
+    *("demo", "powersgd"),
+    sees_arrays=True,
+)
+_mark(
+    *("send_less_streaming", "send_less_streaming_different_data"),
+    *("send_less_flat", "send_less_flat_streaming"),
+    no_derivative="its levels are rounded to bfloat16, so the exchange is a staircase",
+)

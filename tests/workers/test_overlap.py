@@ -30,6 +30,16 @@ def test_cpu_hosts_send_while_they_compute(
     assert out.count("overlaps") == 2
 
 
+@pytest.mark.slow
+def test_the_messages_do_not_compute_the_model_again(capfd, repository_on_path):
+    program = sys.executable, str(SUPPORT / "counting_layers.py")
+    ended = launch.run([*program], processes=2)
+    out, error = capfd.readouterr()
+    assert ended == 0, error[-3000:]
+    # One in the forward pass, and the one that `remat` asks for.
+    assert out.count("2.0 evaluations") == 2, out
+
+
 def marked(x, gradient=jnp.sin):
     grads = gradient(x)
     mark_gradient(grads)

@@ -1,0 +1,262 @@
+"""Where `pmean` with Adam works, each algorithm works, and equals its reference.
+
+Each test is a context, and each of its cases an algorithm. "control" is plain optax.
+`python -m pytest --sweeps tests/contracts/test_contexts.py` runs the whole table.
+"""
+
+import functools
+import multiprocessing
+from concurrent.futures import ProcessPoolExecutor
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+from jax.sharding import AbstractMesh
+
+import decentral_jax as dj
+from decentral_jax.testing import SIZE, STEPS
+from tests.support.contexts import (
+    expected_of_parts,
+    from_start,
+    inputs,
+    on_one_device,
+    one_per_device,
+    shard_mapped,
+    split_columns,
+    use_more_devices,
+    with_factor,
+    with_model_axis,
+)
+from tests.support.layouts import named, nested_vmap
+from tests.support.subjects import (
+    ORDERS,
+    SUBJECTS,
+    as_tree,
+    as_vectors,
+    examples_of,
+    expected,
+    train,
+)
+from tests.support.trajectories import schedule
+
+P = jax.P
+pytestmark = [
+    pytest.mark.usefixtures("x64", "standard_promotion"),
+    pytest.mark.sample(12),
+]
+
+
+@pytest.fixture(params=SUBJECTS)
+def subject(request):
+    return SUBJECTS[request.param]
+
+
+def assert_close(found, wanted):
+    np.testing.assert_allclose(found, wanted, rtol=0, atol=1e-9, equal_nan=False)
+
+
+def test_init_and_a_loop_inside_shard_map(subject):
+    run = shard_mapped(subject, from_start(subject.make(schedule), dj.scan))
+    assert_close(as_vectors(jax.jit(run)(*inputs(subject))), expected(subject))
+
+
+@pytest.fixture(scope="module")
+def more_devices():
+    """With `check_vma`, JAX cannot sum over several workers of one device."""
+    spawn = multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(1, spawn, use_more_devices) as process:
+        yield process
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place_of_init", ["inside", "outside"])
+@pytest.mark.parametrize("name", SUBJECTS)
+def test_a_model_axis(name, place_of_init, more_devices):
+    found = more_devices.submit(with_model_axis, name, place_of_init)
+    assert_close(found.result(), expected_of_parts(SUBJECTS[name]))
+
+
+@pytest.mark.parametrize("has_biases", [True, False])
+def test_a_model_axis_keeps_the_types_of_a_larger_model(subject, has_biases):
+    """Each worker has devices of its own, and small leaves are stacked and packed."""
+    sizes = named(subject.shape)
+    shapes = [(2048, 64), *[(4, 64)] * 16]
+    if has_biases:
+        shapes += [(7,), *[(4, 32)] * 16]  # shaped like a device's part of the others
+    dtype = "bfloat16" if has_biases else "float32"
+    params = [jax.ShapeDtypeStruct((*sizes.values(), *x), dtype) for x in shapes]
+    tx = subject.make(0.1)
+
+    def step(params):
+        state = tx.init(params)
+        batch = jnp.shape(examples_of(state, 0))
+        grads = [jnp.broadcast_to(x, batch + x.shape) for x in params]
+        updates, state = tx.update(grads, state, params)
+        new = optax.apply_updates(params, updates)
+        model = dj.eval_params(state, new, tuple(sizes))
+        scalars = [x for x in jax.tree.leaves(state) if not x.ndim]
+        return new, model, (scalars, jnp.asarray(examples_of(state, 0)))
+
+    specs = split_columns(params, [*sizes], columns=64)
+    automatic = (jax.sharding.AxisType.Auto,) * (len(sizes) + 1)
+    mapped = jax.shard_map(
+        one_per_device(subject, step),
+        mesh=AbstractMesh((*sizes.values(), 2), (*sizes, "model"), automatic),
+        in_specs=(specs,),
+        out_specs=(specs, specs, P(*sizes)),
+    )
+    new, *_ = jax.eval_shape(mapped, params)
+    assert [(x.shape, x.dtype) for x in new] == [(x.shape, x.dtype) for x in params]
+
+
+@pytest.mark.parametrize("parts", [1, 3])
+def test_vmap_over_an_explicit_mesh(subject, parts):
+    if subject is SUBJECTS["control"]:
+        pytest.skip("JAX cannot compile this pmean")
+    tx = subject.make(schedule)
+    params, data = inputs(subject)
+    args = jax.device_get((params, on_one_device(subject, tx.init, params), data))
+    worker_axes = ["data", *[None] * (len(named(subject.shape)) - 1)]
+    specs = split_columns(args, worker_axes) if parts > 1 else P("data")
+    devices = jax.devices()[: 2 * parts]
+    with jax.set_mesh(jax.make_mesh((2, parts), ("data", "model"), devices=devices)):
+        run = jax.jit(nested_vmap(functools.partial(train, tx), subject.shape))
+        found, _ = run(*jax.device_put(args, specs))
+    assert_close(as_vectors(found), expected(subject))
+
+
+@pytest.mark.sample(len(SUBJECTS))
+@pytest.mark.parametrize("is_abstract", [False, True])
+@pytest.mark.parametrize("kind", ["Auto", "Explicit"])
+def test_init_splits_the_state_like_the_parameters(subject, kind, is_abstract):
+    mesh = jax.make_mesh((8,), ("model",), (jax.sharding.AxisType[kind],))
+    split = jax.NamedSharding(mesh, P(None, "model"))
+    kernel = jax.device_put(np.ones((6, 40)), split)
+    tx = subject.make(schedule)
+    whole = tx.init({"kernel": np.ones((6, 40))})
+    if is_abstract:
+        kernel = jax.ShapeDtypeStruct(kernel.shape, kernel.dtype, sharding=split)
+    state = tx.init({"kernel": kernel})
+    assert jax.tree.map(jnp.shape, state) == jax.tree.map(jnp.shape, whole)
+    for x in jax.tree.leaves(state):
+        if x.ndim > 1 and x.shape[-1] == 40:
+            assert x.addressable_shards[0].data.size == x.size // 8
+
+
+def test_vmap_over_runs_around_shard_map(subject):
+    params, data = inputs(subject)
+    state = on_one_device(subject, subject.make(schedule).init, params)
+
+    def run(factor, state):
+        training = functools.partial(train, with_factor(subject, factor))
+        return shard_mapped(subject, training)(params, state, data)[0]
+
+    factors = np.array([1.0, 0.5])
+    states = jax.tree.map(lambda x: np.stack([x, x]), state)
+    found = jax.device_get(jax.jit(jax.vmap(run))(factors, states))
+    for k, factor in enumerate(factors):
+        of_run = {name: x[k] for name, x in found.items()}
+        assert_close(as_vectors(of_run), expected(subject, factor))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["shard_map", "vmap"])
+def test_grad_through_a_training(subject, layout):
+    if subject.no_derivative:
+        pytest.skip(subject.no_derivative)
+    params, data = inputs(subject)
+    state = on_one_device(subject, subject.make(schedule).init, params)
+
+    def squared_norm(factor):
+        training = functools.partial(train, with_factor(subject, factor))
+        run = nested_vmap(training, subject.shape)
+        if layout == "shard_map":
+            run = shard_mapped(subject, training)
+        return optax.tree.norm(run(params, state, data)[0], squared=True)
+
+    above, below = (np.sum(expected(subject, 1 + h) ** 2) for h in (1e-7, -1e-7))
+    found = jax.jit(jax.grad(squared_norm))(1.0)
+    assert found == pytest.approx((above - below) / 2e-7, rel=1e-5, abs=1e-6)
+
+
+@pytest.mark.slow
+def test_inside_flatten(subject):
+    def run(tx, params, data):
+        params, state = train(tx, params, tx.init(params), data)
+        return params, dj.eval_params(state, params, tuple(named(subject.shape)))
+
+    tx = subject.make(schedule)
+    flat = optax.flatten(tx)
+    if subject in ORDERS.values():  # `flatten` cannot take a gradient per example
+        flat = subject.make(schedule, optax.flatten)
+    found = on_one_device(subject, functools.partial(run, flat), *inputs(subject))
+    vectors = inputs(subject, lambda x: x)
+    wanted = on_one_device(subject, functools.partial(run, tx), *vectors)
+    assert_close([*map(as_vectors, found)], np.reshape(wanted, (2, -1, SIZE)))
+    if not subject.sees_arrays:
+        assert_close(as_vectors(found[0]), expected(subject))
+
+
+@pytest.mark.slow
+def test_inside_partition(subject):
+    ones = optax.stateless(lambda _, params: optax.tree.ones_like(params))
+    labels = {"bias": "ours", "kernel": "ours", "clock": "other"}
+    tx = optax.partition({"ours": subject.make(schedule), "other": ones}, labels)
+    args = inputs(subject, lambda x: as_tree(x) | {"clock": x})
+    found = on_one_device(subject, from_start(tx), *args)
+    assert_close(as_vectors(found), expected(subject))
+    assert_close(found["clock"], STEPS)
+
+
+@pytest.mark.sample(len(SUBJECTS))
+def test_map_params_finds_the_trees_like_the_parameters(subject):
+    tx = subject.make(schedule)
+    state = tx.init(as_tree(np.zeros(SIZE)))
+    names = {"bias": "bias", "kernel": "kernel"}
+    found = optax.tree.map_params(
+        tx, lambda _, name: name, state, names, transform_non_params=lambda _: "other"
+    )
+    # As specs may be, the result is a prefix of the state.
+    for path, name in jax.tree.leaves_with_path(jax.tree.broadcast(found, state)):
+        assert name == getattr(path[-1], "key", "other")
+
+
+class Quadratic(nnx.Module):
+    def __init__(self, params):
+        self.bias = nnx.Param(params["bias"])
+        self.kernel = nnx.Param(params["kernel"])
+
+    def arrays(self):
+        return {"bias": self.bias[...], "kernel": self.kernel[...]}
+
+    def loss(self, data, example):
+        def of_leaf(x, curvature, optimum, noise):
+            return curvature * (x - optimum) ** 2 / 2 + noise[example] * x
+
+        return optax.tree.sum(jax.tree.map(of_leaf, self.arrays(), *data))
+
+
+@pytest.mark.slow
+def test_nnx_jit_scan_and_remat(subject):
+    @nnx.jit
+    @nnx.scan(in_axes=(nnx.Carry, None, 0), out_axes=nnx.Carry)
+    def steps(carry, data, t):
+        model, optimizer = carry
+        chosen = examples_of(nnx.as_pure(optimizer.opt_state), t)
+        gradient = nnx.grad(nnx.remat(Quadratic.loss))
+        if chosen.ndim:
+            gradient = nnx.vmap(gradient, in_axes=(None, None, 0))
+        optimizer.update(model, gradient(model, data, chosen))
+        return model, optimizer
+
+    def run(params, data):
+        model = Quadratic(params)
+        optimizer = nnx.Optimizer(model, subject.make(schedule), wrt=nnx.Param)
+        model, _ = steps((model, optimizer), data, jnp.arange(STEPS))
+        return model.arrays()
+
+    workers = dj.Workers(subject.shape, devices=jax.devices()[:4])
+    assert_close(as_vectors(workers.spmd(run)(*inputs(subject))), expected(subject))

@@ -1,0 +1,83 @@
+"""Sums over a worker's devices count each entry once, and leave other axes alone."""
+
+import jax
+import numpy as np
+import pytest
+from jax import lax
+
+import decentral_jax as dj
+from tests.support.contexts import mesh_of
+
+P = jax.P
+SPLIT = P("workers", None, "model")
+GRADIENTS = np.random.default_rng(0).standard_normal((2, 4, 8, 6), "float32")
+
+
+def on_mesh(fn, specs, arrays=GRADIENTS, out_specs=None):
+    def on_device(*shards):
+        return jax.tree.map(lambda x: x[None], fn([x[0] for x in shards]))
+
+    mesh = mesh_of({"workers": 4, "model": 2})
+    out_specs = out_specs or P("workers")
+    mapped = jax.shard_map(on_device, mesh=mesh, in_specs=specs, out_specs=out_specs)
+    return jax.jit(mapped)(*arrays)
+
+
+def unsplit(fn, arrays=GRADIENTS):
+    return jax.jit(jax.vmap(fn, axis_name="workers"))([*arrays])
+
+
+def next_order(tx, mark=lambda state: state):
+    def run(grads):
+        return tx.update(grads, mark(tx.init([x[0] for x in grads])))[1].order
+
+    return run
+
+
+@pytest.mark.parametrize("second", [SPLIT, P("workers")], ids=["all", "some"])
+@pytest.mark.parametrize(
+    "tx",
+    [
+        dj.d_grab(8, 4),
+        dj.d_grab(8, 4, sketch=4),
+        dj.grab(8),
+        dj.kernel_halving(8, 4, epochs=2),
+        dj.random_reshuffling(8),
+    ],
+)
+def test_the_devices_of_a_worker_find_the_order_of_the_whole_model(tx, second):
+    run = next_order(tx)
+    np.testing.assert_array_equal(on_mesh(run, (SPLIT, second)), unsplit(run))
+
+
+def test_groups_with_states_of_their_own_stay_independent():
+    tx = dj.d_grab(8, 4)
+    run = next_order(tx, lambda state: lax.pcast(state, "model", to="varying"))
+    found = on_mesh(run, SPLIT, out_specs=P("workers", "model"))
+    alone = [unsplit(next_order(tx), x) for x in np.split(GRADIENTS, 2, -1)]
+    np.testing.assert_array_equal(found, np.concatenate(alone, 1))
+
+
+def test_the_consensus_distance_is_that_of_the_whole_model():
+    found = on_mesh(dj.consensus_distance, (SPLIT, P("workers")))
+    np.testing.assert_allclose(found, unsplit(dj.consensus_distance), rtol=1e-6)
+
+
+def test_all_devices_of_a_worker_refuse_a_gradient_together():
+    tx = dj.zero_nonfinite_updates()
+    arrays = np.ones_like(GRADIENTS)
+    arrays[0, 1, 0, 0] = np.nan
+    specs = SPLIT, P("workers")
+    found = on_mesh(lambda x: tx.update(x, tx.init(x))[0][1], specs, arrays)
+    np.testing.assert_array_equal(np.asarray(found)[:, 0, 0], [1, 0, 1, 1])
+
+
+def test_accumulation_keeps_the_types_of_the_leaves():
+    tx = dj.accumulate(dj.all_reduce_sgd(1.0), 2)
+
+    def second_update(x):
+        return tx.update(x, tx.update(x, tx.init(x))[1])[0]
+
+    specs = [SPLIT, P("workers")]
+    found = on_mesh(second_update, tuple(specs), out_specs=specs)
+    np.testing.assert_allclose(np.array(found)[:, 0], -GRADIENTS.mean(1), atol=1e-6)

@@ -1,0 +1,55 @@
+"""`dj.scan`, and the types under `shard_map` on which released programs rely."""
+
+import jax
+import numpy as np
+import optax
+import pytest
+from jax import lax
+
+import decentral_jax as dj
+from decentral_jax._core.varying import varying_axes
+from tests.support.layouts import LAYOUTS, shard_map
+
+VALUES = np.arange(8, dtype="float32")
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("layout", ["shard_map", "vmap", "folded_4"])
+def test_only_what_comes_to_differ_is_marked(layout):
+    def run(x):
+        def step(carry, factor):
+            own, delayed, count, _ = carry
+            return (factor * x, own, count + 1, np.float32(7)), delayed
+
+        start = np.float32(0), np.float32(0), np.int32(0), x
+        (*_, count, reset), path = dj.scan(step, start, VALUES[:4], reverse=True)
+        assert not varying_axes(count)
+        return path, reset
+
+    path, reset = LAYOUTS[layout](run)(VALUES)
+    np.testing.assert_array_equal(path, np.outer(VALUES, [2, 3, 0, 0]))
+    np.testing.assert_array_equal(reset, 7)
+
+
+def test_a_program_may_still_mark_a_new_state_itself():
+    """`lax.pcast` would raise if `init` returned the types of the parameters."""
+    tx = dj.detag(0.1, dj.topology.ring(8), rounds=2)
+
+    def step(carry, _):
+        params, state = carry
+        updates, state = tx.update(params, state, params)
+        return (optax.apply_updates(params, updates), state), None
+
+    def run(params):
+        marked = lax.pcast(tx.init(params), "workers", to="varying")
+        (by_hand, _), _ = lax.scan(step, (params, marked), length=6)
+        (found, _), _ = dj.scan(step, (params, tx.init(params)), length=6)
+        return found, by_hand
+
+    np.testing.assert_allclose(*shard_map(run, 8)(VALUES), rtol=1e-6)
+
+
+def test_the_derivative_of_a_mean_loss_stays_the_workers_own_gradient():
+    """With the type of `pmean`, which `out_specs=P()` needs, it would be an eighth."""
+    gradient = jax.grad(lambda x: dj.average(x**2))
+    np.testing.assert_allclose(shard_map(gradient, 8)(VALUES), 2 * VALUES)
