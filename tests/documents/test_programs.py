@@ -119,3 +119,11 @@ def test_the_guides_own_test_passes_under_each_map(standard_promotion):
     test = names["test_a_step_follows_the_equation"]
     for on_workers in test.pytestmark[0].args[1]:
         test(on_workers)
+
+
+@pytest.mark.slow
+def test_each_gradient_of_the_engines_example_has_its_own_dropout(standard_promotion):
+    draw = '{"drawn": jax.random.bits(model.layers[3].rngs(), (2,))}'
+    names = {"engine": dj.engine, "optax": optax}
+    exec(marked("engine-with-nnx").replace("{}", draw), names)
+    assert len(np.unique(names["run"].metrics["drawn"], axis=0)) == 300
