@@ -12,6 +12,13 @@ import types
 MOVED = [
     ("_exchange.numbers", "_core.numbers", ["Covered"]),
     ("_local_optimizer", "transforms._local_optimizer", ["PhasesState"]),
+    (
+        "algorithms._compressed",
+        "transforms._def",
+        ["def_a_sgd", "def_sgd", "detached_sgd"],
+    ),
+    ("algorithms._decentralized", "transforms._detag", ["detag"]),
+    ("algorithms._local_updates", "transforms._mll_sgd", ["mll_sgd"]),
     ("peers._traces", "peers._records", ["Heard"]),
     ("peers._traces", "peers._simulation", ["simulate"]),
     (
@@ -22,6 +29,38 @@ MOVED = [
     ("topology.core", "topology._checks", ["check_topology"]),
     ("topology.graphs", "topology._matrices", ["fill_diagonal"]),
     ("topology.graphs", "topology.custom", ["from_graph", "from_matrix"]),
+    ("transforms._amsgrad", "transforms._apam", ["ScaleByAmsgradState", "amsgrad"]),
+    ("transforms._amsgrad", "transforms._projection", ["project"]),
+    (
+        "transforms._asynchronous",
+        "transforms._apam",
+        ["AsynchronousState", "asynchronous"],
+    ),
+    (
+        "transforms._error_feedback",
+        "transforms._def",
+        ["AveragedState", "DetachedState", "ResidualState", "error_feedback"],
+    ),
+    (
+        "transforms._grab",
+        "transforms._d_grab",
+        ["PairBalance", "d_grab", "pair_balance"],
+    ),
+    (
+        "transforms._multi_level",
+        "transforms._mll_sgd",
+        ["MultiLevelSharesState", "MultiLevelState", "multi_level"],
+    ),
+    (
+        "transforms._operating",
+        "transforms._mll_sgd",
+        ["OperatingRatesState", "operating_rates"],
+    ),
+    (
+        "transforms._tracking",
+        "transforms._detag",
+        ["AcceleratedTrackingState", "accelerated_tracking"],
+    ),
     (
         "transforms._tracking",
         "transforms._exact_phases",

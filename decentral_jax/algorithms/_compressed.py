@@ -1,21 +1,19 @@
 """Algorithms with compressed communication."""
 
 import math
-from typing import Literal, get_args
 
 import jax
 import optax
 
 from decentral_jax import compression, transforms
 from decentral_jax._core.checks import (
-    check_choice,
     check_int,
     check_interval,
     check_learning_rate,
 )
 from decentral_jax._exchange.axis import AxisName
 from decentral_jax.topology import Topology
-from decentral_jax.transforms._error_feedback import Evaluate
+from decentral_jax.transforms._def import Evaluate, def_a_sgd, def_sgd, detached_sgd
 from decentral_jax.transforms._gossip import Order
 from decentral_jax.transforms._guards import guarded
 from decentral_jax.transforms._local_optimizer import (
@@ -38,8 +36,6 @@ __all__ = [
     "sgd_ia",
     "sparta",
 ]
-
-Variant = Literal["DEF", "DEF-A"]
 
 
 def ef_sgd(
@@ -94,167 +90,6 @@ def ef_sgd(
         axis_name=axis_name,
     )
     return optax.chain(local_optimizer(optimizer), feed)
-
-
-def detached_sgd(
-    optimizer: OptimizerLike,
-    compressor: compression.Compressor,
-    *,
-    variant: Variant,
-    detach: float | jax.Array = 0.3,
-    period: int = 1,
-    feedback: float | jax.Array = 1.0,
-    seed: int = 0,
-    axis_name: AxisName = "workers",
-) -> Optimizer:
-    r"""Detached error feedback, as DEF or DEF-A.
-
-    Each worker sends compressed updates, and applies a fraction of what compression
-    leaves out to its own model. The shared model :math:`x` and the residuals
-    :math:`e_i` are those of `dj.ef_sgd`, but worker :math:`i` computes its next
-    gradient at :math:`x - \lambda e_i`. :doc:`/papers/def` has the equations and a
-    whole program.
-
-    The two variants train alike, and differ in the model that `dj.eval_params` returns:
-
-    - "DEF" evaluates :math:`x - \frac1n \sum_i e_i`, which includes all updates of the
-      :math:`n` workers, also their steps since the last exchange.
-    - "DEF-A" evaluates :math:`x`. With random blocks, :math:`x` behaves like a moving
-      average of DEF's models: it is less noisy, but it lags. It changes only at
-      exchanges, so with a `period` above 1, end training right after an exchange.
-
-    Args:
-      optimizer: An optax optimizer, or a learning rate or schedule for plain SGD.
-      compressor: A compressor from `dj.compression`.
-      variant: "DEF" or "DEF-A".
-      detach: The factor :math:`\lambda`, in [0, 1].
-      period: Number of steps between two exchanges. Until the next exchange, a worker
-        adds its full updates to its own model.
-      feedback: The fraction of its residual that a worker keeps for the next exchange,
-        in (0, 1].
-      seed: Seed for the compressor's random numbers.
-      axis_name: Name of the worker axis.
-
-    References:
-      Xu & Huang, "Detached Error Feedback", ICML 2022,
-      https://arxiv.org/abs/2004.05298. :doc:`/papers/def` says how we matched the two
-      names to the models.
-
-    Example:
-      >>> import decentral_jax as dj, optax
-      >>> block = dj.compression.random_block(64)
-      >>> tx = dj.detached_sgd(optax.sgd(0.05, 0.9), block, variant="DEF-A")
-    """
-    check_choice("variant", variant, get_args(Variant))
-    return def_sgd(
-        optimizer,
-        compressor,
-        detach=detach,
-        period=period,
-        feedback=feedback,
-        evaluate="shared" if variant == "DEF-A" else "averaged",
-        seed=seed,
-        axis_name=axis_name,
-    )
-
-
-def def_sgd(
-    optimizer: OptimizerLike,
-    compressor: compression.Compressor,
-    *,
-    detach: float | jax.Array = 0.3,
-    period: int = 1,
-    feedback: float | jax.Array = 1.0,
-    evaluate: Evaluate = "shared",
-    seed: int = 0,
-    axis_name: AxisName = "workers",
-) -> Optimizer:
-    """Evaluates the shared model of detached error feedback: the paper's DEF-A.
-
-    Despite its name, this is `dj.detached_sgd` with `variant="DEF-A"`. Prefer that
-    call, and see :doc:`/papers/def`. With `evaluate="averaged"`, this function is the
-    variant "DEF" instead.
-
-    Args:
-      optimizer: An optax optimizer, or a learning rate or schedule for plain SGD.
-      compressor: A compressor from `dj.compression`.
-      detach: The fraction of its residual that a worker applies to its own model after
-        an exchange, in [0, 1].
-      period: Number of steps between two exchanges. The shared model changes only at
-        exchanges, so end training right after one, or pass `evaluate="averaged"`.
-      feedback: The fraction of its residual that a worker keeps for the next exchange,
-        in (0, 1].
-      evaluate: Which model `dj.eval_params` returns: "shared" for the shared model, or
-        "averaged" to include the workers' mean residual and their steps since the last
-        exchange.
-      seed: Seed for the compressor's random numbers.
-      axis_name: Name of the worker axis.
-
-    References:
-      Xu & Huang, "Detached Error Feedback", ICML 2022, Algorithm 1,
-      https://arxiv.org/abs/2004.05298.
-
-    Example:
-      >>> import decentral_jax as dj, optax
-      >>> tx = dj.def_sgd(optax.sgd(0.05, 0.9), dj.compression.random_block(64))
-    """
-    feed = transforms.error_feedback(
-        compressor,
-        detach=detach,
-        period=period,
-        feedback=feedback,
-        evaluate=evaluate,
-        seed=seed,
-        axis_name=axis_name,
-    )
-    return optax.chain(local_optimizer(optimizer), feed)
-
-
-def def_a_sgd(
-    optimizer: OptimizerLike,
-    compressor: compression.Compressor,
-    *,
-    detach: float | jax.Array = 0.3,
-    period: int = 1,
-    feedback: float | jax.Array = 1.0,
-    seed: int = 0,
-    axis_name: AxisName = "workers",
-) -> Optimizer:
-    r"""Evaluates the shared model with the unsent updates applied: the paper's DEF.
-
-    Despite its name, this is `dj.detached_sgd` with `variant="DEF"`. Prefer that call,
-    and see :doc:`/papers/def`. `dj.eval_params` returns :math:`x - \frac1n \sum_i e_i`,
-    the shared model with the mean residual applied.
-
-    Args:
-      optimizer: An optax optimizer, or a learning rate or schedule for plain SGD.
-      compressor: A compressor from `dj.compression`.
-      detach: The fraction of its residual that a worker applies to its own model after
-        an exchange, in [0, 1].
-      period: Number of steps between two exchanges.
-      feedback: The fraction of its residual that a worker keeps for the next exchange,
-        in (0, 1].
-      seed: Seed for the compressor's random numbers.
-      axis_name: Name of the worker axis.
-
-    References:
-      Xu & Huang, "Detached Error Feedback", ICML 2022,
-      https://arxiv.org/abs/2004.05298.
-
-    Example:
-      >>> import decentral_jax as dj
-      >>> tx = dj.def_a_sgd(0.1, dj.compression.random_block(64))
-    """
-    return def_sgd(
-        optimizer,
-        compressor,
-        detach=detach,
-        period=period,
-        feedback=feedback,
-        evaluate="averaged",
-        seed=seed,
-        axis_name=axis_name,
-    )
 
 
 def sparta(

@@ -7,6 +7,7 @@ from decentral_jax import transforms
 from decentral_jax._core.checks import check_int
 from decentral_jax._exchange.axis import AxisName
 from decentral_jax.topology import AnyTopology, Topology, check_topology, exact_factors
+from decentral_jax.transforms._detag import detag
 from decentral_jax.transforms._gossip import Order
 from decentral_jax.transforms._guards import guarded
 from decentral_jax.transforms._local_optimizer import (
@@ -14,7 +15,6 @@ from decentral_jax.transforms._local_optimizer import (
     OptimizerLike,
     local_optimizer,
 )
-from decentral_jax.transforms._tracking import When
 
 __all__ = [
     "all_reduce_sgd",
@@ -186,65 +186,6 @@ def dsgt(
         topology, order=order, wire_dtype=wire_dtype, axis_name=axis_name
     )
     return guarded(optax.chain(tracking, local, mixing))
-
-
-def detag(
-    optimizer: OptimizerLike,
-    topology: Topology,
-    *,
-    rounds: int,
-    when: When = "every_step",
-    wire_dtype: jax.typing.DTypeLike | None = None,
-    axis_name: AxisName = "workers",
-) -> Optimizer:
-    r"""DeTAG: gossip with several rounds per step, for poorly connected graphs.
-
-    Each worker steps along its estimate of the mean gradient of all workers, and
-    gossips for several rounds per optimizer step. One optimizer step, a *phase*, takes
-    :math:`R` calls of `update`. A phase averages :math:`R` gradients per worker, and
-    mixes models and trackers in :math:`R` rounds of `dj.accelerated_mix`. The
-    parameters change only in its last call, and its gradients act at the end of the
-    next phase. See `dj.accelerated_tracking`; :doc:`/papers/detag` has the equations
-    and a whole program.
-
-    The batch is in effect :math:`R` times as large, so try a larger learning rate than
-    for `dj.dsgt`.
-
-    Args:
-      optimizer: An optax optimizer, whose schedules advance once per phase. Or, for
-        plain SGD, a learning rate or a schedule that counts calls of `update`, and is
-        read in the last call of each phase.
-      topology: A static graph from `dj.topology` with a symmetric mixing matrix.
-        `dj.accelerated_tracking` lists all requirements.
-      rounds: :math:`R`, the number of gossip rounds in a phase. Start with
-        :math:`\ln(n) / (6 \sqrt\delta)`, rounded up and at least 2, where
-        :math:`\delta` is `topology.spectral_gap`. If training diverges, as it can with
-        one round, add rounds or lower the learning rate.
-      when: With "every_step", each call performs one round. With "phase_end", the last
-        call of a phase performs all rounds, which needs less memory.
-      wire_dtype: Dtype to which messages are rounded, such as "bfloat16".
-      axis_name: Name of the worker axis.
-
-    References:
-      Lu & De Sa, "Decentralized Learning: Theoretical Optimality and Practical
-      Improvements", JMLR 2023, Algorithm 2,
-      https://jmlr.org/papers/v24/22-0044.html.
-
-    Example:
-      >>> import decentral_jax as dj
-      >>> tx = dj.detag(0.1, dj.topology.ring(8).lazy(0.5), rounds=4)
-    """
-    rounds = check_int("rounds", rounds, minimum=1)
-    local = local_optimizer(optimizer, calls_per_step=rounds)
-    tracking = transforms.accelerated_tracking(
-        local,
-        topology,
-        rounds=rounds,
-        when=when,
-        wire_dtype=wire_dtype,
-        axis_name=axis_name,
-    )
-    return guarded(tracking)
 
 
 def defacto(

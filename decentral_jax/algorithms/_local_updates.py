@@ -1,7 +1,6 @@
 """Algorithms with local steps between exchanges."""
 
 from collections.abc import Sequence
-from typing import Any
 
 import jax
 import numpy as np
@@ -23,6 +22,7 @@ from decentral_jax.transforms._local_optimizer import (
     learning_rate_of,
     local_optimizer,
 )
+from decentral_jax.transforms._mll_sgd import mll_sgd
 from decentral_jax.transforms._stacks import Elementwise
 
 __all__ = [
@@ -323,74 +323,6 @@ def diloco(
         axis_name=axis_name,
     )
     return optax.chain(local_optimizer(optimizer), averaging)
-
-
-def mll_sgd(
-    optimizer: OptimizerLike,
-    hub_topology: AnyTopology,
-    *,
-    tau: int,
-    q: int,
-    rates: jax.typing.ArrayLike | Sequence[Any] = 1.0,
-    shares: Sequence[Sequence[float]] | np.ndarray | None = None,
-    seed: int = 0,
-    hub_axis: str = "hub",
-    worker_axis: str = "worker",
-) -> Optimizer:
-    """Multi-Level Local SGD: workers average within groups, and the groups gossip.
-
-    Workers average their models often within groups, called hubs, and the hubs
-    occasionally gossip with each other. In each call of `update`, a *tick*, worker
-    :math:`i` takes a step with the probability :math:`p_i`. A probability below 1
-    simulates a slow worker, but saves no time. See `dj.multi_level` and
-    `dj.operating_rates`; :doc:`/papers/mll_sgd` has the equations and a whole program.
-
-    Args:
-      optimizer: An optax optimizer, whose schedules advance only when its worker takes
-        a step. Or, for plain SGD, a learning rate or a schedule that counts ticks.
-      hub_topology: The graph that says which hubs gossip with each other.
-      tau: The workers of a hub average their models every `tau` ticks.
-      q: The hubs gossip every `q * tau` ticks.
-      rates: The probabilities :math:`p_i`, in (0, 1]. Pass one number for all workers,
-        or a nested list with one row per hub and one number per worker.
-      shares: The fraction of all data that each worker holds, as a nested list with one
-        row per hub. Workers and hubs count in proportion to their data; the weights of
-        `hub_topology` are adjusted for you. None means equal fractions.
-      seed: Seed for the random choice of which workers take a step in each tick.
-      hub_axis: Name of the axis of the hubs.
-      worker_axis: Name of the axis of the workers within a hub.
-
-    References:
-      Castiglia, Das & Patterson, "Multi-Level Local SGD", ICLR 2021, Algorithm 1,
-      https://arxiv.org/abs/2007.13819.
-
-    Example:
-      >>> import decentral_jax as dj
-      >>> workers = dj.Workers({"hub": 4, "worker": 2})
-      >>> slow_and_fast = [[0.5, 1.0]] * 4
-      >>> tx = dj.mll_sgd(0.1, dj.topology.ring(4), tau=8, q=4, rates=slow_and_fast)
-    """
-    rate = learning_rate_of(optimizer)
-    local = local_optimizer(optimizer)
-    if callable(rate):
-        # The schedule stays outside `operating_rates`: inside, it would count a
-        # worker's own steps instead of ticks.
-        local = local_optimizer(1.0)
-    axis_name = (hub_axis, worker_axis)
-    parts = [
-        transforms.operating_rates(local, rates=rates, seed=seed, axis_name=axis_name)
-    ]
-    if callable(rate):
-        parts.append(optax.with_extra_args_support(optax.scale_by_schedule(rate)))
-    levels = transforms.multi_level(
-        hub_topology,
-        tau=tau,
-        q=q,
-        shares=shares,
-        hub_axis=hub_axis,
-        worker_axis=worker_axis,
-    )
-    return optax.chain(*parts, levels)
 
 
 def hl_sgd(

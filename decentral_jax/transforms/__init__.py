@@ -14,13 +14,15 @@ from decentral_jax.transforms import (
     _accumulation,
     _adaptive_momentum,
     _agreement,
-    _amsgrad,
+    _apam,
     _asynchronous,
     _averaging,
     _compressed_gossip,
+    _d_grab,
+    _def,
     _delayed_nesterov,
+    _detag,
     _drift_correction,
-    _error_feedback,
     _error_reset,
     _exact_phases,
     _flat_exchange,
@@ -31,10 +33,10 @@ from decentral_jax.transforms import (
     _iterate_averaging,
     _kernel_halving,
     _local_tracking,
-    _multi_level,
+    _mll_sgd,
     _multi_level_correction,
-    _operating,
     _ordering,
+    _projection,
     _proximal,
     _push_sum,
     _quasi_global,
@@ -49,13 +51,15 @@ from decentral_jax.transforms import (
 from decentral_jax.transforms._accumulation import *
 from decentral_jax.transforms._adaptive_momentum import *
 from decentral_jax.transforms._agreement import *
-from decentral_jax.transforms._amsgrad import *
+from decentral_jax.transforms._apam import *
 from decentral_jax.transforms._asynchronous import *
 from decentral_jax.transforms._averaging import *
 from decentral_jax.transforms._compressed_gossip import *
+from decentral_jax.transforms._d_grab import *
+from decentral_jax.transforms._def import *
 from decentral_jax.transforms._delayed_nesterov import *
+from decentral_jax.transforms._detag import *
 from decentral_jax.transforms._drift_correction import *
-from decentral_jax.transforms._error_feedback import *
 from decentral_jax.transforms._error_reset import *
 from decentral_jax.transforms._exact_phases import *
 from decentral_jax.transforms._flat_exchange import *
@@ -66,10 +70,10 @@ from decentral_jax.transforms._gradient_differences import *
 from decentral_jax.transforms._iterate_averaging import *
 from decentral_jax.transforms._kernel_halving import *
 from decentral_jax.transforms._local_tracking import *
-from decentral_jax.transforms._multi_level import *
+from decentral_jax.transforms._mll_sgd import *
 from decentral_jax.transforms._multi_level_correction import *
-from decentral_jax.transforms._operating import *
 from decentral_jax.transforms._ordering import *
+from decentral_jax.transforms._projection import *
 from decentral_jax.transforms._proximal import *
 from decentral_jax.transforms._push_sum import *
 from decentral_jax.transforms._quasi_global import *
@@ -85,13 +89,15 @@ __all__: list[str] = []
 __all__ += _accumulation.__all__
 __all__ += _adaptive_momentum.__all__
 __all__ += _agreement.__all__
-__all__ += _amsgrad.__all__
+__all__ += _apam.__all__
 __all__ += _asynchronous.__all__
 __all__ += _averaging.__all__
 __all__ += _compressed_gossip.__all__
+__all__ += _d_grab.__all__
+__all__ += _def.__all__
 __all__ += _delayed_nesterov.__all__
+__all__ += _detag.__all__
 __all__ += _drift_correction.__all__
-__all__ += _error_feedback.__all__
 __all__ += _error_reset.__all__
 __all__ += _exact_phases.__all__
 __all__ += _flat_exchange.__all__
@@ -102,10 +108,10 @@ __all__ += _gradient_differences.__all__
 __all__ += _iterate_averaging.__all__
 __all__ += _kernel_halving.__all__
 __all__ += _local_tracking.__all__
-__all__ += _multi_level.__all__
+__all__ += _mll_sgd.__all__
 __all__ += _multi_level_correction.__all__
-__all__ += _operating.__all__
 __all__ += _ordering.__all__
+__all__ += _projection.__all__
 __all__ += _proximal.__all__
 __all__ += _push_sum.__all__
 __all__ += _quasi_global.__all__

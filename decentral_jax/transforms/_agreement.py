@@ -25,7 +25,7 @@ from decentral_jax._exchange.inner import for_squared_norm, sum_over_parts
 from decentral_jax._exchange.model_axes import counted_once, summed_over
 from decentral_jax._exchange.packing import stacked
 from decentral_jax.transforms._checked import check_exchange, states_in
-from decentral_jax.transforms._error_feedback import (
+from decentral_jax.transforms._def import (
     DetachedState,
     ResidualState,
     implied_residual,

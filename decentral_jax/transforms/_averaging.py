@@ -35,7 +35,7 @@ from decentral_jax.mixing import average, mix
 from decentral_jax.topology import AnyTopology, check_topology
 from decentral_jax.transforms._agreement import AgreementState
 from decentral_jax.transforms._checked import check_exchange, checked, states_in
-from decentral_jax.transforms._error_feedback import DetachedState
+from decentral_jax.transforms._def import DetachedState
 from decentral_jax.transforms._fragments import Fragment, check_rows, check_turns
 from decentral_jax.transforms._stacks import Elementwise, Stacks, on_leaves
 from decentral_jax.transforms._worker_shares import times_share

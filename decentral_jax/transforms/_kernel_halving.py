@@ -16,7 +16,7 @@ from decentral_jax.transforms._balancing import (
     on_model_axes,
     size_and_dtype,
 )
-from decentral_jax.transforms._grab import check_size, pairs_of, put_pairs
+from decentral_jax.transforms._d_grab import check_size, pairs_of, put_pairs
 from decentral_jax.transforms._ordering import ordering
 
 __all__ = ["kernel_halving"]

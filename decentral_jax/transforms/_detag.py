@@ -1,0 +1,256 @@
+"""DeTAG: gradient tracking with accelerated gossip."""
+
+from typing import Literal, NamedTuple, get_args
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from decentral_jax._core.checks import (
+    check_axis_name,
+    check_choice,
+    check_int,
+    check_wire_dtype,
+)
+from decentral_jax._core.numbers import (
+    PyTree,
+    advance,
+    wide,
+    wide_zeros,
+)
+from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._exchange.gossip import (
+    accelerated_round,
+    accelerated_rounds,
+)
+from decentral_jax.topology import Topology
+from decentral_jax.transforms._checked import checked, inner_optimizer
+from decentral_jax.transforms._guards import guarded
+from decentral_jax.transforms._local_optimizer import (
+    Optimizer,
+    OptimizerLike,
+    local_optimizer,
+)
+from decentral_jax.transforms._tracking import add_change
+
+__all__ = ["AcceleratedTrackingState", "accelerated_tracking"]
+
+
+When = Literal["every_step", "phase_end"]
+
+
+class AcceleratedTrackingState(NamedTuple):
+    """State of `accelerated_tracking`.
+
+    `dj.accelerated_tracking` takes one optimizer step every `rounds` calls of `update`.
+    These calls form a *phase*. By default, each call runs one gossip round. With the
+    argument `when="phase_end"`, the last call of a phase runs all of its gossip rounds.
+    """
+
+    count: jax.typing.ArrayLike  # shape=(), dtype=int32: `update` calls since `init`
+    # Sum of this worker's gradients so far in this phase, divided by `rounds`. Shaped
+    # like the parameters, in at least float32.
+    total: optax.Updates
+    # This worker's mean gradient in the previous phase. Shaped like the parameters, in
+    # at least float32.
+    previous: optax.Updates
+    # This worker's estimate of the mean gradient of all workers. Each gossip round
+    # updates it, and it carries over to the next phase. Shaped like the parameters, in
+    # at least float32.
+    tracker: optax.Updates
+    # The model that this phase's gossip rounds have produced so far, minus `params`.
+    # This difference is added to `params` only at the end of the phase. With
+    # `when="phase_end"`, this field is None.
+    now: PyTree
+    # Values of the fields `now` and `tracker` before the most recent gossip round. The
+    # gossip has momentum: each round also adds a fraction of the previous round's
+    # change to `now` and to `tracker`. At the start of a phase, this field equals
+    # `(now, tracker)`. With `when="phase_end"`, this field is None.
+    before: PyTree
+    # State of the wrapped optimizer.
+    inner: optax.OptState
+
+    joint = True  # the sum over workers means something
+
+
+def accelerated_tracking(
+    optimizer: optax.GradientTransformation,
+    topology: Topology,
+    *,
+    rounds: int,
+    when: When = "every_step",
+    wire_dtype: jax.typing.DTypeLike | None = None,
+    axis_name: AxisName = "workers",
+) -> optax.GradientTransformationExtraArgs:
+    r"""Estimates the mean gradient, with several gossip rounds per optimizer step.
+
+    This method is called DeTAG; see :doc:`/papers/detag`. One optimizer step, a
+    *phase*, takes :math:`R` = `rounds` calls of `update`, so the optimizer's schedules
+    advance once per phase. With the tracker :math:`y` and the batch :math:`\xi_r` of
+    call :math:`r`, phase :math:`k` computes
+
+    .. math::
+       \bar g_k &= \tfrac1R \textstyle\sum_r g(x_k; \xi_r) \\
+       \tilde x, \tilde y &= \mathrm{AG}_R(x_k), \mathrm{AG}_R(y_k) \\
+       x_{k+1} &= \tilde x + \mathrm{inner}(\tilde y) \\
+       y_{k+1} &= \tilde y + \bar g_k - \bar g_{k-1},
+       \qquad y_0 = \bar g_{-1} = 0
+
+    where :math:`\mathrm{AG}_R` is :math:`R` rounds of `dj.accelerated_mix`, and
+    :math:`\mathrm{inner}(y)` is the update of `optimizer` for the gradient :math:`y`.
+    Up to rounding, the trackers have the same sum as the :math:`\bar g_k`.
+
+    `topology` must be static, connected, symmetric, and stable (`topology.is_stable`),
+    and must not have the eigenvalue -1. In each round, a worker sends its parameters
+    and its tracker to each neighbor.
+
+    With `when="every_step"`, each call performs one round, which can overlap with the
+    gradient. With "phase_end", the last call of a phase performs all rounds, and the
+    state holds three fewer trees. If all workers are active, the results are the same
+    up to rounding.
+
+    A worker that passes `active=False` to `update` skips the rounds of that call. This
+    needs a topology without negative weights. See `dj.mix` for `active` and
+    `wire_dtype`.
+
+    References:
+      Lu & De Sa, "Decentralized Learning: Theoretical Optimality and Practical
+      Improvements", JMLR 2023, Algorithms 2 and 3.
+
+    Example:
+      >>> import decentral_jax as dj, optax
+      >>> topology = dj.topology.ring(8).lazy(0.5)
+      >>> tx = dj.accelerated_tracking(optax.sgd(0.1), topology, rounds=4)
+    """
+    gossip_round = accelerated_round(topology, axis_name)
+    rounds = check_int("rounds", rounds, 1)
+    check_choice("when", when, get_args(When))
+    check_wire_dtype(wire_dtype)
+    check_axis_name(axis_name)
+    inner = inner_optimizer(optimizer)
+
+    def init_fn(params):
+        # New arrays for each field, because a buffer cannot be donated twice.
+        total, last, y, now, *before = (
+            jax.tree.map(wide_zeros, params) for _ in range(6)
+        )
+        gossip = (now, tuple(before)) if when == "every_step" else (None, None)
+        count, opt_state = jnp.zeros([], jnp.int32), inner.init(params)
+        return AcceleratedTrackingState(count, total, last, y, *gossip, opt_state)
+
+    def update_fn(updates, state, params, *, active=None, **extra_args):
+        axis = WorkerAxis.bind(axis_name)
+        count = axis.unvmap(state.count)
+        last = count % rounds == rounds - 1
+        # Accumulate the mean gradient. Parameters and tracker are mixed together, in at
+        # least float32, and sent in the dtypes of parameters and gradients.
+        total = jax.tree.map(lambda s, g: s + wide(g) / rounds, state.total, updates)
+        models = jax.tree.map(wide, params)
+        options = active, (params, updates), wire_dtype
+
+        # One gossip round per iteration, from z_0 = z_{-1} = (x_k, y_k). Of the
+        # parameters, the state holds differences from x_k.
+        z, now, before = (models, state.tracker), None, None
+        if when == "every_step":
+            z = jax.tree.map(jnp.add, models, state.now), state.tracker
+            before = state.now, state.tracker
+            z = gossip_round(z, before, state.before, *options)
+
+        def finish_phase(z, inner_state):
+            moved, tracked = z
+            if when == "phase_end":
+                mixed, tracked = accelerated_rounds(
+                    z, topology, rounds, axis_name, *options
+                )
+                moved = jax.tree.map(jnp.subtract, mixed, models)
+            # x_{k+1} and y_{k+1} from the mixed parameters and tracker.
+            step, inner_state = inner.update(tracked, inner_state, params, **extra_args)
+            moved = jax.tree.map(lambda m, u: m + wide(u), moved, step)
+            tracker = add_change(tracked, total, state.previous)
+            others = optax.tree.zeros_like(total), total, tracker, inner_state
+            return optax.tree.cast_like(moved, params), others
+
+        def go_on(z, inner_state):
+            others = total, state.previous, z[1], inner_state
+            return optax.tree.zeros_like(params), others
+
+        moved, (total, previous, tracker, inner_state) = axis.uniform_cond(
+            last, finish_phase, go_on, z, state.inner
+        )
+        if when == "every_step":
+            # The next phase starts with z_0 = z_{-1}.
+            zeros = optax.tree.zeros_like(z[0])
+            now = optax.tree.where(last, zeros, z[0])
+            before = optax.tree.where(last, (zeros, tracker), before)
+        count = advance(state.count, rounds)
+        return moved, AcceleratedTrackingState(
+            count, total, previous, tracker, now, before, inner_state
+        )
+
+    return checked(
+        "accelerated_tracking",
+        init_fn,
+        update_fn,
+        allows_complex=True,
+        active=True,
+        elementwise=True,
+    )
+
+
+def detag(
+    optimizer: OptimizerLike,
+    topology: Topology,
+    *,
+    rounds: int,
+    when: When = "every_step",
+    wire_dtype: jax.typing.DTypeLike | None = None,
+    axis_name: AxisName = "workers",
+) -> Optimizer:
+    r"""DeTAG: gossip with several rounds per step, for poorly connected graphs.
+
+    Each worker steps along its estimate of the mean gradient of all workers, and
+    gossips for several rounds per optimizer step. One optimizer step, a *phase*, takes
+    :math:`R` calls of `update`. A phase averages :math:`R` gradients per worker, and
+    mixes models and trackers in :math:`R` rounds of `dj.accelerated_mix`. The
+    parameters change only in its last call, and its gradients act at the end of the
+    next phase. See `dj.accelerated_tracking`; :doc:`/papers/detag` has the equations
+    and a whole program.
+
+    The batch is in effect :math:`R` times as large, so try a larger learning rate than
+    for `dj.dsgt`.
+
+    Args:
+      optimizer: An optax optimizer, whose schedules advance once per phase. Or, for
+        plain SGD, a learning rate or a schedule that counts calls of `update`, and is
+        read in the last call of each phase.
+      topology: A static graph from `dj.topology` with a symmetric mixing matrix.
+        `dj.accelerated_tracking` lists all requirements.
+      rounds: :math:`R`, the number of gossip rounds in a phase. Start with
+        :math:`\ln(n) / (6 \sqrt\delta)`, rounded up and at least 2, where
+        :math:`\delta` is `topology.spectral_gap`. If training diverges, as it can with
+        one round, add rounds or lower the learning rate.
+      when: With "every_step", each call performs one round. With "phase_end", the last
+        call of a phase performs all rounds, which needs less memory.
+      wire_dtype: Dtype to which messages are rounded, such as "bfloat16".
+      axis_name: Name of the worker axis.
+
+    References:
+      Lu & De Sa, "Decentralized Learning: Theoretical Optimality and Practical
+      Improvements", JMLR 2023, Algorithm 2,
+      https://jmlr.org/papers/v24/22-0044.html.
+
+    Example:
+      >>> import decentral_jax as dj
+      >>> tx = dj.detag(0.1, dj.topology.ring(8).lazy(0.5), rounds=4)
+    """
+    rounds = check_int("rounds", rounds, minimum=1)
+    local = local_optimizer(optimizer, calls_per_step=rounds)
+    tracking = accelerated_tracking(
+        local,
+        topology,
+        rounds=rounds,
+        when=when,
+        wire_dtype=wire_dtype,
+        axis_name=axis_name,
+    )
+    return guarded(tracking)
