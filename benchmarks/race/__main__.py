@@ -6,7 +6,7 @@ is padded to one fixed time, so that the shared cores do not decide. Each progra
 schedule that ends at the target; a heat that misses it is repeated with another length.
 It runs only the heats that the file `--heats` lacks; all of them take six CPU hours.
 
-Needs root, SeaweedFS, socat, openssl, and dict-gcide; and for the rivals, Python 3.12
+Needs root, SeaweedFS, socat, openssl, and dict-gcide; and for the rivals, a Python
 with PyTorch, torchft 0.2.0, opentelemetry-sdk 1.39, and gradientmail[s3,zstd] 0.0.2
 (--torch-python).
 """

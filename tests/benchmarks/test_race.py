@@ -19,6 +19,7 @@ from benchmarks.race import (
     heat,
     larger,
     machine,
+    outer_muon,
     recipe,
     results,
     search,
@@ -120,8 +121,8 @@ def test_schedules_end_with_an_exchange(name):
 
 @pytest.mark.parametrize(("rate", "decay"), [(0.0067, 0.012), (0.002, 0.075)])
 def test_five_trials_choose_the_settings(rate, decay, tmp_path, monkeypatch):
-    def loss(*tried):
-        distance = np.abs(np.log(np.divide(tried[:2], (rate, decay)))).sum()
+    def loss(seed, **tried):
+        distance = np.abs(np.log(np.divide([*tried.values()], (rate, decay)))).sum()
         return MAIN.target - MAIN.fall_per_doubling + float(distance)
 
     monkeypatch.setattr(tuning, "simulator", lambda *_: loss)
@@ -133,6 +134,33 @@ def test_five_trials_choose_the_settings(rate, decay, tmp_path, monkeypatch):
     assert len(trials.of("one machine", "distant")) == 5
     best = {"rate": rate, "decay": decay, "steps": first["steps"] / 2}
     assert trials.tuned("one machine", "narrow") == first | best
+
+
+def test_the_trials_of_an_outer_muon_leave_its_inner_optimizer_alone():
+    name = "torchft (outer Muon), Muon"
+    best = min(trials.of(name, "narrow"), key=lambda trial: trial.loss)
+    settings = trials.tuned(name, "narrow")
+    assert (settings["outer_rate"], settings["outer_decay"]) == (best.rate, best.decay)
+    assert settings["rate"] == trials.tuned("torchft, Muon", "narrow")["rate"]
+
+
+def test_an_outer_muon_flattens_the_kernels_and_fragments_take_turns(
+    standard_promotion,
+):
+    settings = {"steps": 40, "period": 4, "fragments": 2, "delay": 1, "blend": 0.0}
+    settings |= {"momentum": 0.5, "outer_rate": 1.0, "outer_decay": 0.0}
+    tx = outer_muon.exchange(settings)
+    steps = {"bias": np.float32([1, 3]), "kernel": np.float32([np.diag([1, 9])] * 2)}
+    path = [jax.tree.map(np.zeros_like, steps)]
+    state = jax.vmap(tx.init)(path[0])
+    update = jax.jit(jax.vmap(tx.update, axis_name="workers"))
+    for _ in range(4):
+        updates, state = update(steps, state, path[-1])
+        path.append(jax.tree.map(np.add, path[-1], updates))
+    length = 0.2 * 2**0.5 * task.rate_share(0, 40)
+    np.testing.assert_allclose(path[2]["kernel"][0], length * np.eye(2), rtol=0.35)
+    # The bias leaves after three steps, and Nesterov's momentum adds half of them.
+    assert [x["bias"].tolist() for x in path[3:]] == [[3, 9], [9, 9]]
 
 
 def test_whoever_has_raced_has_had_five_trials():
