@@ -15,6 +15,7 @@ from decentral_jax._core.numbers import cast_like, sent_dtypes, wide
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.explicit import keeps_splits
 from decentral_jax._exchange.gossip import (
+    accelerated_round,
     accelerated_rounds,
     bind,
     gossip_round,
@@ -231,8 +232,9 @@ def accelerated_mix(
     check_wire_dtype(wire_dtype)
     check_dtypes("tree", tree, jnp.inexact)
     # All rounds compute in at least float32 and send in the dtypes of `tree`.
+    one_round = accelerated_round(topology, axis_name)
     mixed = accelerated_rounds(
-        jax.tree.map(wide, tree), topology, rounds, axis_name, active, tree, wire_dtype
+        jax.tree.map(wide, tree), one_round, rounds, axis_name, active, tree, wire_dtype
     )
     return cast_like(mixed, tree)
 

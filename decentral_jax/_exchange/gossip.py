@@ -246,13 +246,16 @@ def bind(axis_name: AxisName, topology: AnyTopology) -> WorkerAxis:
 
 
 def accelerated_rounds(
-    tree: PyTree, topology: Topology, rounds: int, axis_name: AxisName, *options: Any
+    tree: PyTree,
+    one_round: Callable[..., PyTree],
+    rounds: int,
+    axis_name: AxisName,
+    *options: Any,
 ) -> PyTree:
-    """Performs `accelerated_mix` of a tree that is at least float32.
+    """Repeats a result of `accelerated_round` on a tree that is at least float32.
 
     The options are `active`, `like`, and `wire_dtype` of `mix_differences`.
     """
-    one_round = accelerated_round(topology, axis_name)
 
     def body(_, carry):
         now, before = carry
@@ -263,7 +266,9 @@ def accelerated_rounds(
     return lax.fori_loop(0, rounds, body, (start, start))[0]
 
 
-def accelerated_round(topology: Topology, axis_name: AxisName) -> Callable[..., PyTree]:
+def accelerated_round(
+    topology: Topology, axis_name: AxisName, eta: float | jax.Array | None = None
+) -> Callable[..., PyTree]:
     """Returns one round of `accelerated_mix` as a function.
 
     It takes `(z_r, now, before, *options)`, with trees that are at least float32, and
@@ -278,7 +283,8 @@ def accelerated_round(topology: Topology, axis_name: AxisName) -> Callable[..., 
             "-1): give each worker a weight for its own model, such as "
             "topology.lazy(0.5)."
         )
-    eta = momentum(topology)
+    if eta is None:
+        eta = momentum(topology)
 
     def one_round(z, now, before, *options):
         change = mix_differences(z, topology, axis_name, None, *options)

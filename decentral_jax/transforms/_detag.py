@@ -1,5 +1,10 @@
-"""DeTAG: gradient tracking with accelerated gossip."""
+"""DeTAG: gradient tracking with accelerated gossip.
 
+`accelerated_tracking` has the equations of a phase. A round of gossip, with its
+`ppermute` to each neighbor, is `_exchange.gossip.accelerated_round`.
+"""
+
+from functools import partial
 from typing import Literal, NamedTuple, get_args
 
 import jax
@@ -10,6 +15,7 @@ from decentral_jax._core.checks import (
     check_axis_name,
     check_choice,
     check_int,
+    check_interval,
     check_wire_dtype,
 )
 from decentral_jax._core.numbers import (
@@ -19,10 +25,12 @@ from decentral_jax._core.numbers import (
     wide_zeros,
 )
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._exchange.devices import on_cpu
 from decentral_jax._exchange.gossip import (
     accelerated_round,
     accelerated_rounds,
 )
+from decentral_jax._exchange.sequencing import in_groups
 from decentral_jax.topology import Topology
 from decentral_jax.transforms._checked import checked, inner_optimizer
 from decentral_jax.transforms._guards import guarded
@@ -31,7 +39,6 @@ from decentral_jax.transforms._local_optimizer import (
     OptimizerLike,
     local_optimizer,
 )
-from decentral_jax.transforms._tracking import add_change
 
 __all__ = ["AcceleratedTrackingState", "accelerated_tracking"]
 
@@ -78,6 +85,7 @@ def accelerated_tracking(
     topology: Topology,
     *,
     rounds: int,
+    gossip_momentum: float | jax.Array | None = None,
     when: When = "every_step",
     wire_dtype: jax.typing.DTypeLike | None = None,
     axis_name: AxisName = "workers",
@@ -98,7 +106,8 @@ def accelerated_tracking(
 
     where :math:`\mathrm{AG}_R` is :math:`R` rounds of `dj.accelerated_mix`, and
     :math:`\mathrm{inner}(y)` is the update of `optimizer` for the gradient :math:`y`.
-    Up to rounding, the trackers have the same sum as the :math:`\bar g_k`.
+    Up to rounding, the trackers have the same sum as the :math:`\bar g_k`. A
+    `gossip_momentum` replaces the momentum that `dj.accelerated_mix` would choose.
 
     `topology` must be static, connected, symmetric, and stable (`topology.is_stable`),
     and must not have the eigenvalue -1. In each round, a worker sends its parameters
@@ -122,7 +131,9 @@ def accelerated_tracking(
       >>> topology = dj.topology.ring(8).lazy(0.5)
       >>> tx = dj.accelerated_tracking(optax.sgd(0.1), topology, rounds=4)
     """
-    gossip_round = accelerated_round(topology, axis_name)
+    if gossip_momentum is not None:
+        check_interval("gossip_momentum", gossip_momentum, 0.0, 1.0, closed="left")
+    gossip_round = accelerated_round(topology, axis_name, gossip_momentum)
     rounds = check_int("rounds", rounds, 1)
     check_choice("when", when, get_args(When))
     check_wire_dtype(wire_dtype)
@@ -140,52 +151,61 @@ def accelerated_tracking(
 
     def update_fn(updates, state, params, *, active=None, **extra_args):
         axis = WorkerAxis.bind(axis_name)
-        count = axis.unvmap(state.count)
-        last = count % rounds == rounds - 1
-        # Accumulate the mean gradient. Parameters and tracker are mixed together, in at
-        # least float32, and sent in the dtypes of parameters and gradients.
+        is_last = axis.unvmap(state.count) % rounds == rounds - 1
+        # G_k, the mean gradient of this phase.
         total = jax.tree.map(lambda s, g: s + wide(g) / rounds, state.total, updates)
-        models = jax.tree.map(wide, params)
-        options = active, (params, updates), wire_dtype
 
-        # One gossip round per iteration, from z_0 = z_{-1} = (x_k, y_k). Of the
-        # parameters, the state holds differences from x_k.
-        z, now, before = (models, state.tracker), None, None
+        # z = (x, y) is mixed in at least float32, and sent in the dtypes of `likes`.
+        models, likes = jax.tree.map(wide, params), (params, updates)
+        zeros = optax.tree.zeros_like(models)
+
+        def one_round(z, now, before, like):
+            return gossip_round(z, now, before, active, like, wire_dtype)
+
+        def all_rounds(z, like):
+            return accelerated_rounds(
+                z, gossip_round, rounds, axis_name, active, like, wire_dtype
+            )
+
+        # Of the mixed model, `moved` and the state hold the difference from x_k.
+        moved, tracker = old = zeros, state.tracker
         if when == "every_step":
-            z = jax.tree.map(jnp.add, models, state.now), state.tracker
-            before = state.now, state.tracker
-            z = gossip_round(z, before, state.before, *options)
+            old = state.now, state.tracker
+            z = optax.tree.add(models, state.now), state.tracker
+            # Accelerators send all messages at once, beside the gradient.
+            mix = partial(in_groups, one_round) if on_cpu() else one_round
+            moved, tracker = mix(z, old, state.before, likes)
 
-        def finish_phase(z, inner_state):
-            moved, tracked = z
+        def finish_phase(moved, tracker, inner_state):
             if when == "phase_end":
-                mixed, tracked = accelerated_rounds(
-                    z, topology, rounds, axis_name, *options
-                )
-                moved = jax.tree.map(jnp.subtract, mixed, models)
-            # x_{k+1} and y_{k+1} from the mixed parameters and tracker.
-            step, inner_state = inner.update(tracked, inner_state, params, **extra_args)
+                mixed, tracker = in_groups(all_rounds, (models, tracker), likes)
+                moved = optax.tree.sub(mixed, models)
+            # x_{k+1} = AG(x_k) - gamma AG(y_k)
+            step, inner_state = inner.update(tracker, inner_state, params, **extra_args)
             moved = jax.tree.map(lambda m, u: m + wide(u), moved, step)
-            tracker = add_change(tracked, total, state.previous)
-            others = optax.tree.zeros_like(total), total, tracker, inner_state
-            return optax.tree.cast_like(moved, params), others
+            # y_{k+1} = AG(y_k) + G_k - G_{k-1}
+            change = optax.tree.sub(total, state.previous)
+            return True, moved, optax.tree.add(tracker, change), inner_state
 
-        def go_on(z, inner_state):
-            others = total, state.previous, z[1], inner_state
-            return optax.tree.zeros_like(params), others
-
-        moved, (total, previous, tracker, inner_state) = axis.uniform_cond(
-            last, finish_phase, go_on, z, state.inner
+        # XLA copies trees that change places inside a conditional. After it, with the
+        # flag that it returns, it can overwrite them.
+        has_ended, moved, tracker, inner_state = axis.uniform_cond(
+            is_last, finish_phase, lambda *x: (False, *x), moved, tracker, state.inner
+        )
+        at_end = partial(optax.tree.where, has_ended)
+        new = state._replace(
+            count=advance(state.count, rounds),
+            total=at_end(zeros, total),
+            previous=at_end(total, state.previous),
+            tracker=tracker,
+            inner=inner_state,
         )
         if when == "every_step":
             # The next phase starts with z_0 = z_{-1}.
-            zeros = optax.tree.zeros_like(z[0])
-            now = optax.tree.where(last, zeros, z[0])
-            before = optax.tree.where(last, (zeros, tracker), before)
-        count = advance(state.count, rounds)
-        return moved, AcceleratedTrackingState(
-            count, total, previous, tracker, now, before, inner_state
-        )
+            before = at_end((zeros, tracker), old)
+            new = new._replace(now=at_end(zeros, moved), before=before)
+            moved = at_end(moved, zeros)
+        return optax.tree.cast_like(moved, params), new
 
     return checked(
         "accelerated_tracking",
@@ -202,6 +222,7 @@ def detag(
     topology: Topology,
     *,
     rounds: int,
+    gossip_momentum: float | jax.Array | None = None,
     when: When = "every_step",
     wire_dtype: jax.typing.DTypeLike | None = None,
     axis_name: AxisName = "workers",
@@ -229,6 +250,9 @@ def detag(
         :math:`\ln(n) / (6 \sqrt\delta)`, rounded up and at least 2, where
         :math:`\delta` is `topology.spectral_gap`. If training diverges, as it can with
         one round, add rounds or lower the learning rate.
+      gossip_momentum: The momentum :math:`\eta` of these rounds, in [0, 1). By default,
+        it follows from the spectral gap, as in the paper's Algorithm 3. The paper's
+        experiments have values from 0 to 0.4.
       when: With "every_step", each call performs one round. With "phase_end", the last
         call of a phase performs all rounds, which needs less memory.
       wire_dtype: Dtype to which messages are rounded, such as "bfloat16".
@@ -249,6 +273,7 @@ def detag(
         local,
         topology,
         rounds=rounds,
+        gossip_momentum=gossip_momentum,
         when=when,
         wire_dtype=wire_dtype,
         axis_name=axis_name,

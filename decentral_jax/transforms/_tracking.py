@@ -102,9 +102,9 @@ def track_gradients(
 
         gradient = jax.tree.map(wide, updates)
         if order == "combine_then_adapt":
-            tracker = add_change(mixed(state.tracker), gradient, state.gradient)
+            tracker = _correct(mixed(state.tracker), gradient, state.gradient)
         else:
-            corrected = add_change(state.tracker, gradient, state.gradient)
+            corrected = _correct(state.tracker, gradient, state.gradient)
             # The first tracker is the gradient itself, without mixing.
             tracker = optax.tree.where(state.count == 0, gradient, mixed(corrected))
         count = advance(state.count, topology.period)
@@ -122,6 +122,6 @@ def track_gradients(
     )
 
 
-def add_change(tracker: PyTree, new: PyTree, old: PyTree) -> PyTree:
+def _correct(tracker: PyTree, new: PyTree, old: PyTree) -> PyTree:
     """Adds the change of the gradient, so that the trackers keep the mean gradient."""
     return jax.tree.map(lambda y, a, b: y + (a - b), tracker, new, old)

@@ -22,6 +22,7 @@ AXIS = {"axis_name": "data"}
 # A call, its first arguments, and keywords of which none switches another off.
 CALLS = [
     (dj.detag, (0.1, RING), AXIS | {"rounds": 2, "when": "phase_end"}),
+    (dj.detag, (0.1, RING), AXIS | {"rounds": 2, "gossip_momentum": 0.2}),
     (dj.detag, (0.1, RING), AXIS | {"rounds": 2, "wire_dtype": "bfloat16"}),
     (dj.defacto, (0.1, RING), AXIS | {"rounds": 2}),
     (dj.detached_sgd, (0.1, BLOCK), AXIS | OF_DEF | {"variant": "DEF"}),

@@ -1,0 +1,63 @@
+"""Exchanges one group of leaves after another, so that the groups share memory.
+
+On CPUs, XLA starts all messages of a step before it uses any of them, and so holds a
+copy of the tree for each neighbor. It ignores optimization barriers in that choice.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.varying import barrier, groups_by_type
+from decentral_jax._exchange.devices import are_split
+from decentral_jax._exchange.packing import BUCKET_BYTES
+
+MOST_GROUPS = 8  # Each has its own messages, and its own code.
+
+
+def in_groups(fn: Callable[..., PyTree], tree: PyTree, *others: PyTree) -> PyTree:
+    """Calls a function of trees of one structure that treats their leaves separately.
+
+    It gets lists of leaves, and returns such a list. A small tree is one group.
+    """
+    leaves, structure = jax.tree.flatten(tree)
+    lists = [structure.flatten_up_to(x) for x in others]
+    least_bytes = max(sum(x.nbytes for x in leaves) / MOST_GROUPS, 2 * BUCKET_BYTES)
+    results: dict[int, jax.Array] = {}
+    for numbers in groups_by_type(leaves):
+        done = []
+        # To read an entry of a split array, XLA would need a further collective.
+        for group in [numbers] if are_split() else _cut(numbers, leaves, least_bytes):
+            first, *rest = ([x[i] for i in group] for x in (leaves, *lists))
+            done = fn(_after(done, first), *rest)
+            if len(group) < len(numbers):
+                # Otherwise, XLA would compute one entry again, and go on.
+                done = barrier(done)
+            results.update(zip(group, done, strict=True))
+    return structure.unflatten(results[i] for i in range(len(leaves)))
+
+
+def _cut(numbers: list[int], leaves: list[Any], least_bytes: float) -> list[list[int]]:
+    """Groups the leaves; the small ones come together, to share their messages."""
+    groups: list[list[int]] = [[]]
+    nbytes = 0
+    for i in sorted(numbers, key=lambda i: leaves[i].nbytes >= BUCKET_BYTES):
+        if nbytes >= least_bytes:
+            groups.append([])
+            nbytes = 0
+        groups[-1].append(i)
+        nbytes += leaves[i].nbytes
+    return groups
+
+
+def _after(earlier: list[jax.Array], arrays: list[jax.Array]) -> list[jax.Array]:
+    """Returns the same arrays, which XLA can compute only after some earlier ones."""
+    if not earlier:
+        return arrays
+    largest = max(earlier, key=lambda x: x.size)
+    entry = largest[(0,) * largest.ndim]
+    always = jnp.isnan(entry) | (entry == entry)
+    return [jnp.where(always, x, 0) for x in arrays]
