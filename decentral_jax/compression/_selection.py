@@ -1,15 +1,19 @@
 """Sending random entries, at the same positions on all workers."""
 
 import dataclasses
+import functools
 import math
+from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import lax
 
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._exchange.devices import on_tpu
+from decentral_jax._exchange.devices import are_split, on_cpu, on_tpu
 from decentral_jax.compression._base import (
+    Exchange,
     Like,
     Selection,
     check_numbered,
@@ -18,6 +22,8 @@ from decentral_jax.compression._base import (
     put,
     share,
 )
+
+DISTINCT = {"mode": "promise_in_bounds", "unique_indices": True}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -110,11 +116,52 @@ class RandomBlock(Selection):
     def _block(self, key: jax.Array, x: Like) -> tuple[jax.Array, int]:
         """Returns the start of the block, an int32 scalar, and its size."""
         check_numbered(x.shape)
+        start = lax.rem(self._draw(key), np.uint32(x.size)).astype(jnp.int32)
+        return start, share(x.size, self.ratio)
+
+    def _draw(self, key: jax.Array) -> jax.Array:
         # One draw compiles much faster than the three draws of `randint`. It makes the
         # first entries more likely by N / 2^32, which is negligible.
-        bits = jax.random.bits(key, (), jnp.uint32)
-        start = (bits % jnp.uint32(x.size)).astype(jnp.int32)
-        return start, share(x.size, self.ratio)
+        return jax.random.bits(key, (), jnp.uint32)
+
+
+class _DrawnBlocks(RandomBlock):
+    """The same blocks with fewer kernels. Its keys are the drawn numbers themselves."""
+
+    def keys(self, key: jax.Array, count: int, exchange: Exchange) -> jax.Array:
+        return jax.vmap(super()._draw)(super().keys(key, count, exchange))
+
+    def _draw(self, key: jax.Array) -> jax.Array:
+        return key
+
+    # With `jit`, leaves of one shape are traced once.
+    @functools.partial(jax.jit, static_argnums=0)
+    def compress(self, key: jax.Array, x: jax.Array) -> jax.Array:
+        if not self._is_indexed(x):
+            return super().compress(key, x)
+        return self._entries(key, x).get(**DISTINCT)
+
+    @functools.partial(jax.jit, static_argnums=0)
+    def replace(self, key: jax.Array, x: jax.Array, payload: jax.Array) -> jax.Array:
+        if not self._is_indexed(x):
+            return super().replace(key, x, payload)
+        return self._entries(key, x).set(payload, **DISTINCT).reshape(x.shape)
+
+    def _is_indexed(self, x: jax.Array) -> bool:
+        """A gather and a scatter are as fast as slices; we measured that on CPUs."""
+        return x.size > 0 and self.ratio >= 2 and on_cpu() and not are_split()
+
+    def _entries(self, key: jax.Array, x: jax.Array) -> Any:
+        start, size = self._block(key, x)
+        # Counted from the end, a block wraps around by itself, and int32 suffices.
+        return x.ravel().at[(start - x.size) + lax.iota(jnp.int32, size)]
+
+
+def for_many_leaves(selection: Selection | None) -> Selection | None:
+    """Returns an equal selection for callers that pass it only its own `keys`."""
+    return (
+        _DrawnBlocks(selection.ratio) if type(selection) is RandomBlock else selection
+    )
 
 
 def _rows(x: jax.Array, size: int) -> tuple[jax.Array, int]:

@@ -1,6 +1,11 @@
-"""Error feedback: the error of a compressed update is added to the next update."""
+"""DEF and DEF-A: error feedback, with gradients at a detached model.
 
-from collections.abc import Callable
+`_Rule` has the equations, which all paths call. Updates are added, so their signs are
+the opposite of the paper's. Only the compression and its all-reduce have a fast path,
+`_def_sparse`. It runs for a selection such as `random_block`, with `period` and
+`feedback` 1, parameters of at least float32, and a `detach` of 0 or from 0.1 on.
+"""
+
 from typing import Any, Literal, NamedTuple, get_args
 
 import jax
@@ -30,17 +35,15 @@ from decentral_jax._core.numbers import (
     wide_copy,
     wide_zeros,
 )
-from decentral_jax._core.varying import barrier
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax.compression import Compressor
 from decentral_jax.compression._base import (
-    Leaves,
     check_compressor,
-    each,
     selection_in,
-    stacked_for,
 )
+from decentral_jax.compression._selection import for_many_leaves
+from decentral_jax.transforms import _def_sparse
 from decentral_jax.transforms._local_optimizer import (
     Optimizer,
     OptimizerLike,
@@ -220,7 +223,7 @@ def error_feedback(
     selection = (
         selection_in(compressor, decompresses=keeps_no_model) if is_full else None
     )
-    rule = _Rule(compressor, selection, detach, period, feedback, seed)
+    rule = _Rule(compressor, for_many_leaves(selection), detach, period, feedback, seed)
 
     def init_fn(params):
         params = require_params(params, "error_feedback")
@@ -261,7 +264,7 @@ def error_feedback(
 
 
 class _Rule(NamedTuple):
-    """The arguments of `error_feedback`, checked."""
+    """The arguments of `error_feedback`, checked, and its equations for one array."""
 
     compressor: Compressor
     selection: Any  # the compressor if selected entries suffice, or None
@@ -269,6 +272,18 @@ class _Rule(NamedTuple):
     period: int
     feedback: float | jax.Array
     seed: int
+
+    def pending(self, residual: jax.Array, update: jax.Array) -> jax.Array:
+        """Returns p = phi e + u. A worker sends C(p), and keeps e = p - C(p)."""
+        return fitted(self.feedback, residual) * residual + update
+
+    def next_shared(self, shared: jax.Array, mean: jax.Array) -> jax.Array:
+        """Returns x + mean of C(p)."""
+        return shared + mean
+
+    def move(self, shared: jax.Array, residual: jax.Array, own: jax.Array) -> jax.Array:
+        """Returns the update to x + lambda e, which `implied_residual` solves for e."""
+        return (shared - wide(own)) + fitted(self.detach, residual) * residual
 
 
 def _compressed(
@@ -284,47 +299,20 @@ def _compressed(
     return jax.tree.map(jnp.subtract, p, own), mean, memory
 
 
-def _stacked(
-    rule: _Rule, state: Any, axis: WorkerAxis, *trees: PyTree
-) -> tuple[list[list[jax.Array]], Callable[[list[jax.Array]], PyTree]]:
-    """Returns the selection's keys and the leaves of trees, stacked if that is allowed.
-
-    The second result makes a tree of such a list.
-    """
-    structure = jax.tree.structure(trees[0])
-    lists = [jax.tree.leaves(tree) for tree in trees]
-    stack, unstack = stacked_for(rule.selection, *lists)
-    key = axis.step_key(rule.seed, state.count)
-    keys = rule.selection.keys(key, structure.num_leaves, axis)
-    return [*map(stack, (keys, *lists))], lambda x: structure.unflatten(unstack(x))
-
-
 def _update_attached(
     rule: _Rule, us: PyTree, state: ResidualState, like: PyTree, axis: WorkerAxis
 ) -> tuple[PyTree, ResidualState]:
     """Performs a step with `detach` 0 and `period` 1."""
-    count, es, codec = advance(state.count), state.residual, rule.selection
-    if codec is None or is_narrow(like):
-        p = jax.tree.map(lambda e, u: fitted(rule.feedback, e) * e + u, es, us)
-        es, moved, memory = _compressed(rule, p, like, state, axis)
-        return moved, ResidualState(count, es, memory)
-
-    @each
-    def taken(k, e, u):
-        return codec.compress(k, e) + codec.compress(k, u)
-
-    @each
-    def left(k, e, u):
-        # Selected entries were sent in full, so their residual is 0.
-        return jnp.where(codec.mask(k, e), jnp.zeros_like(e), e + u)
-
-    (keys, es, us), unstack = _stacked(rule, state, axis, es, us)
-    sent = list(map(taken, keys, es, us))
-    # Read the residual before writing it, so that XLA does not have to copy it.
-    es, sent = barrier((es, sent))
-    moved = list(map(each(codec.decompress), keys, axis.mean(sent), es))
-    es = list(map(left, keys, es, us))
-    return unstack(moved), ResidualState(count, unstack(es), state.memory)
+    memory = state.memory
+    if rule.selection is None or is_narrow(like):
+        p = jax.tree.map(rule.pending, state.residual, us)
+        residual, mean, memory = _compressed(rule, p, like, state, axis)
+    else:
+        key = axis.step_key(rule.seed, state.count)
+        mean, residual = _def_sparse.exchange_with_residual(
+            rule.selection, key, axis, rule.pending, state.residual, us
+        )
+    return mean, ResidualState(advance(state.count), residual, memory)
 
 
 def _update_detached(
@@ -334,13 +322,12 @@ def _update_detached(
     keeps_residual = bool(jax.tree.leaves(state.residual))
 
     # `feedback` scales only what remained after an exchange, in the next step.
-    weight = rule.feedback
     if rule.period > 1:
         is_next = axis.unvmap(state.count) % rule.period == 0
-        weight = jnp.where(is_next, weight, 1.0)
+        rule = rule._replace(feedback=jnp.where(is_next, rule.feedback, 1.0))
 
-    def accumulated(residual, us):
-        return jax.tree.map(lambda e, u: fitted(weight, e) * e + u, residual, us)
+    def pending(x, own, u):
+        return rule.pending(implied_residual(x, own, rule.detach), u)
 
     def begin(shared):
         return starting_copy(shared, params, state.count, None)
@@ -348,31 +335,26 @@ def _update_detached(
     def alone(us, shared, residual, memory):
         # Only the first step of a period asks whether it is the first of the run.
         shared = axis.cond_every(rule.period, state.count, begin, lambda x: x, shared)
-        return us, shared, accumulated(residual, us), memory
+        return us, shared, jax.tree.map(rule.pending, residual, us), memory
 
     def send(us, shared, residual, memory):
         if rule.selection is not None and not keeps_residual:
             # Without a branch, every step would write all entries of the shared model.
             is_first = axis.unvmap(state.count) == 0
             shared = axis.uniform_cond(is_first, begin, lambda x: x, shared)
-            stacks, unstack = _stacked(rule, state, axis, us, shared, params)
-            keys, us, xs, ys = stacks
-            moved, shared = _send_detached(rule, keys, us, xs, ys, axis)
-            return unstack(moved), unstack(shared), residual, memory
-        if rule.period == 1:
-            shared = begin(shared)
-        # p = phi e + u, with the residual from the state or from the parameters.
-        if not keeps_residual:
-            residual = implied_residual(shared, params, rule.detach)
-        p = accumulated(residual, us)
-        residual, mean, memory = _compressed(rule, p, params, state, axis)
-        shared = jax.tree.map(jnp.add, shared, mean)
-
-        def move(x, e, y):
-            # The parameters move to x + lambda e.
-            return (x + fitted(rule.detach, e) * e) - wide(y)
-
-        moved = jax.tree.map(move, shared, residual, params)
+            key = axis.step_key(rule.seed, state.count)
+            shared, residual = _def_sparse.exchange_with_shared_model(
+                rule.selection, key, axis, pending, rule.next_shared, shared, params, us
+            )
+        else:
+            if rule.period == 1:
+                shared = begin(shared)
+            if not keeps_residual:
+                residual = implied_residual(shared, params, rule.detach)
+            p = jax.tree.map(rule.pending, residual, us)
+            residual, mean, memory = _compressed(rule, p, params, state, axis)
+            shared = jax.tree.map(rule.next_shared, shared, mean)
+        moved = jax.tree.map(rule.move, shared, residual, params)
         return moved, shared, residual if keeps_residual else (), memory
 
     count = advance(state.count, rule.period)
@@ -381,33 +363,6 @@ def _update_detached(
         rule.period, count, send, alone, *operands
     )
     return moved, type(state)(count, shared, residual, state.detach, memory)
-
-
-def _send_detached(
-    rule: _Rule, keys: Leaves, us: Leaves, xs: Leaves, ys: Leaves, axis: WorkerAxis
-) -> tuple[Leaves, Leaves]:
-    """Performs a detached step whose residual e is (y - x) / detach.
-
-    It reads and writes the residual only at selected entries. At all other entries, e
-    grows by u: the parameters y move by `detach * u`, and the shared model x stays.
-    """
-    codec, take = rule.selection, rule.selection.compress
-
-    @each
-    def taken(k, x, y, u):
-        return (take(k, y) - x) / rule.detach + take(k, u)
-
-    @each
-    def move(k, x, y, u):
-        # Read the selected entries from the shared model: indexing into the block would
-        # keep XLA:CPU from vectorizing this pass.
-        return jnp.where(codec.mask(k, x), x - y, rule.detach * u)
-
-    # Send e + u at the selected entries, and add the mean to those of the shared model.
-    blocks = list(map(each(take), keys, xs))
-    means = axis.mean(list(map(taken, keys, blocks, ys, us)))
-    xs = list(map(each(codec.replace), keys, xs, map(jnp.add, blocks, means)))
-    return list(map(move, keys, xs, ys, us)), xs
 
 
 def detached_sgd(
