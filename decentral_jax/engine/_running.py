@@ -51,6 +51,7 @@ def run(
     synchronous: bool = False,
     max_staleness: int | None = None,
     devices: Sequence[Device] | None = None,
+    master_device: Device | None = None,
     actors: Mapping[str, Any] | None = None,
     timeout: float = 60.0,
     max_failures: int = 100,
@@ -108,8 +109,9 @@ def run(
         a slow worker's gradient within the bound, the master may delay applying the
         gradients of fast workers.
       devices: Devices to which the workers are assigned in round-robin order, unless
-        you pass `actors`. The default is all devices of this process. The master uses
-        the first device.
+        you pass `actors`. The default is all devices of this process.
+      master_device: The device of the master; by default, the first of `devices`. To
+        keep it free of workers, pass only the other ones as `devices`.
       actors: With None, the workers are threads of this process. With a dictionary of
         Ray's options, such as `{}` or `{"num_gpus": 1}`, each worker is an actor of
         Ray, and uses the first device that is visible to it.
@@ -187,16 +189,23 @@ def run(
     devices = jax.local_devices() if devices is None else list(devices)
     if not devices:
         raise ValueError("devices must hold at least one device, got none.")
+    if master_device is None:
+        master_device = devices[0]
+    elif not isinstance(master_device, jax.Device):
+        raise TypeError(
+            f"master_device must be one device, got {master_device!r}: pass, for "
+            "example, jax.local_devices()[0]."
+        )
 
     with contextlib.ExitStack() as stack:
         # Each array is on one device, even if the caller's other arrays are not.
         stack.enter_context(jax.set_mesh(NO_MESH))
         # The initial state, on the master's device, or that of the latest checkpoint.
-        model = _on(devices[0], Model(params, model_state))
-        state = _initial(optimizer, model, opt_state, devices[0], n)
+        model = _on(master_device, Model(params, model_state))
+        state = _initial(optimizer, model, opt_state, master_device, n)
         saver = None
         if checkpoints is not None:
-            saver = Saver(checkpoints, devices[0], synchronous)
+            saver = Saver(checkpoints, master_device, synchronous)
             stack.enter_context(saver.checkpoints)
             state = saver.restore(state, options.num_gradients)
         if len(state.applied) == options.num_gradients:
@@ -206,9 +215,9 @@ def run(
         compute = functools.partial(evaluate, gradient, has_aux)
         common = compute, batches, state.next_batches
         if actors is None:
-            workers = Threads(*common, devices)
+            workers = Threads(*common, devices, master_device)
         else:
-            workers = Actors(*common, state.model, devices[0], actors)
+            workers = Actors(*common, state.model, master_device, actors)
 
         def stop(error, *_):
             # Do not wait long for busy workers if the caller waits for an error, or has

@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 class Threads:
     """Workers as threads whose JAX programs run in parallel.
 
-    They take turns on the devices, of which the first one is the master's. `drawn` is
+    They take turns on the devices, and send their gradients to `master`. `drawn` is
     the number of batches to skip per worker.
     """
 
@@ -35,14 +35,13 @@ class Threads:
         batches: Callable[[int], Iterator[Any]],
         drawn: Sequence[int],
         devices: Sequence[Device],
+        master: Device,
     ):
         self._gradients = gradients = Gradients(compute)
         # Threads do not inherit settings from the caller's `with` blocks.
         self._settings = callers_settings()
         self._workers = [
-            Worker(
-                i, batches, gradients, devices[i % len(devices)], devices[0], skipped
-            )
+            Worker(i, batches, gradients, devices[i % len(devices)], master, skipped)
             for i, skipped in enumerate(drawn)
         ]
         # The queue stays short, because each worker has at most one unread report.
@@ -97,7 +96,9 @@ class Threads:
                     self._reports.put(report)
                 self._reports.put(report)
                 while (model := inbox.get()) is not None:
+                    model = worker.own_copy(model)  # so that the master's can be freed
                     self._reports.put(worker.compute(model))
+                    del model
         except BaseException as error:
             # Report SystemExit, too: without a report, the master would wait.
             self._reports.put(Failed(index, error))

@@ -108,6 +108,10 @@ class Worker:
             return Skipping(self._index)
         return Ready(self._index, jax.eval_shape(lambda batch: batch, self._ahead[0]))
 
+    def own_copy(self, model: Model) -> Model:
+        """Returns a model on this worker's device."""
+        return _on(self.device, model)
+
     def compute(self, model: Model) -> Gradient | Ended:
         """Computes the gradient of the next batch."""
         if not self._ahead and not self._draw():
