@@ -1,4 +1,8 @@
-"""APAM: AMSGrad at a master that applies stale gradients."""
+"""APAM: AMSGrad at a master that applies stale gradients.
+
+`_scale_by_amsgrad` has the equations of the master. `asynchronous` simulates who sends
+and receives, with one `psum` per tick; `dj.engine` runs the same by the clock.
+"""
 
 from collections.abc import Callable
 from typing import NamedTuple

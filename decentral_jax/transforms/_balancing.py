@@ -31,7 +31,7 @@ Leaves = list[jax.Array]
 
 def size_and_dtype(leaves: Leaves) -> tuple[int, jnp.dtype]:
     """Returns size and dtype, at least float32, of a vector of all entries."""
-    dtypes = [widened(x.dtype) for x in leaves]
+    dtypes = [widened(jnp.result_type(x)) for x in leaves]
     return sum(x.size for x in leaves), functools.reduce(jnp.promote_types, dtypes)
 
 

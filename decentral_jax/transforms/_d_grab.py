@@ -1,4 +1,10 @@
-"""D-GraB: the workers balance pairs of examples together."""
+"""D-GraB: the workers balance pairs of examples together.
+
+`_of_pairs` takes a step: it pairs the gradients, gets a sign for each pair, and lets
+`put_pairs` place its examples. `_balancing` computes the signs, by its rule `_sign`. On
+several devices, `balance_apart` sends slices of the differences by `all_to_all`, and
+adds their inner products by `psum`; `d_grab` says when the other variants run.
+"""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -53,7 +59,9 @@ def d_grab(
 
     Place this transformation first in a chain, and get the examples of each step from
     `dj.next_examples`. `update` takes one gradient per example, stacked along a leading
-    axis, and returns the mean gradient over all workers.
+    axis, and returns the mean gradient over all workers. For a large model, let a fixed
+    microbatch count as one example, with `dj.data.ordered_batches`: a step then needs
+    only two gradients.
 
     Args:
       num_examples: Number of examples that each worker visits in one epoch.

@@ -1,6 +1,6 @@
 """The order of the training examples, kept in the optimizer state.
 
-This module has what all methods share; those that balance gradients are in `_grab`.
+This module has what all methods share; `_grab` and `_d_grab` balance gradients.
 """
 
 from collections.abc import Callable
@@ -85,13 +85,18 @@ def next_examples(opt_state: optax.OptState, batch_size: int) -> jax.Array:
       Array([0, 1], dtype=int32)
     """
     batch_size = check_int("batch_size", batch_size, minimum=1)
+    return ordering_state(opt_state).next_examples(batch_size)
+
+
+def ordering_state(opt_state: optax.OptState) -> OrderingState:
+    """Returns the part of an optimizer's state that has the order."""
     found = states_in(values(opt_state), OrderingState)
     if len(found) != 1:
         raise ValueError(
             "opt_state must hold exactly one ordering transformation, got "
             f"{len(found)}: chain one such as dj.d_grab(...) first."
         )
-    return found[0].next_examples(batch_size)
+    return found[0]
 
 
 class Step(NamedTuple):
