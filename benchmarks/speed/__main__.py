@@ -1,7 +1,7 @@
 """Runs five short benchmarks of speed on this machine, within eight minutes.
 
 `python -m benchmarks.speed` is the first thing to measure on a new device, such as a
-GPU. It runs the benchmarks of steps, compression, orders of examples, and many workers
+GPU. It runs the benchmarks of steps, compression, the five papers, and many workers
 one after the other, and stops each one that exceeds its share of `--minutes`.
 """
 
@@ -16,7 +16,7 @@ PARTS = {
     "steps against SGD written by hand": "steps_alone --repeats 5",
     "the README's step against the same by hand": "readme --repeats 31",
     "compression against one read and write": "compression --repeats 5",
-    "orders of examples": "ordering --repeats 3",
+    "the five papers against pmean": "papers --columns update --repeats 3",
     "8 to 1,024 workers": "many_workers --repeats 3",
 }
 

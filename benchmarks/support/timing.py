@@ -12,7 +12,10 @@ import numpy as np
 
 
 def in_turn(
-    variants: Mapping[str, Callable[[], Any]], repeats: int, calls: int = 1
+    variants: Mapping[str, Callable[[], Any]],
+    repeats: int,
+    calls: int = 1,
+    clock: Callable[[], float] = time.perf_counter,
 ) -> dict[str, np.ndarray]:
     """Times functions in the order A B C A B C ..., after one warm-up call of each.
 
@@ -20,6 +23,7 @@ def in_turn(
       variants: Functions without arguments that return JAX arrays to wait for.
       repeats: Number of rounds.
       calls: Number of calls per variant per round, timed together.
+      clock: Returns seconds.
 
     Returns:
       A dictionary from variants to milliseconds per call, shape `[repeats]`.
@@ -29,11 +33,11 @@ def in_turn(
     times: dict[str, list[float]] = {name: [] for name in variants}
     for _ in range(repeats):
         for name, run in variants.items():
-            start = time.perf_counter()
+            start = clock()
             for _ in range(calls):
                 result = run()
             jax.block_until_ready(result)
-            times[name].append(1e3 * (time.perf_counter() - start) / calls)
+            times[name].append(1e3 * (clock() - start) / calls)
     return {name: np.array(values) for name, values in times.items()}
 
 
