@@ -135,7 +135,8 @@ def power_of_two_near(size: jax.Array) -> jax.Array:
     """
     info = jnp.finfo(size.dtype)
     size = jnp.maximum(jnp.fmin(size, 1 / float(info.tiny)), float(info.tiny))
-    return lax.reduce_precision(size, info.nexp, mantissa_bits=0)
+    # The result is a staircase, but JAX would differentiate it as the identity.
+    return lax.reduce_precision(lax.stop_gradient(size), info.nexp, mantissa_bits=0)
 
 
 def saturated(x: jax.Array, dtype: jax.typing.DTypeLike) -> jax.Array:

@@ -142,9 +142,7 @@ class AveragedState(DetachedState):
         )
 
 
-def implied_residual(
-    shared: optax.Params, params: optax.Params, detach: Any
-) -> optax.Params:
+def implied_residual(shared: optax.Params, params: optax.Params, detach: Any) -> PyTree:
     """Computes the residual from the shared model and the parameters."""
     return jax.tree.map(lambda x, y: (wide(y) - x) / detach, shared, params)
 

@@ -101,7 +101,7 @@ def kernel_halving(
         # The squared norms, and numbers i, of all workers' pairs in their sequence.
         wide = [x.astype(sums.running.dtype) for x in pairs.gradients]
         squared = sum(jnp.square(x[:, 0] - x[:, 1]).sum(-1) for x in wide)
-        squared = step.axis.gather(sum_over_parts(squared)).T.reshape(-1)
+        squared = step.axis.gather(sum_over_parts(jnp.asarray(squared))).T.reshape(-1)
         worker = jnp.arange(n, dtype=jnp.int32)
         number = 1 + (n * pairs.number[:, None] + worker).reshape(-1)
         counts = jnp.repeat(step.axis.unvmap(pairs.complete), n)

@@ -74,7 +74,9 @@ def _rows(data: Any, test: Any) -> Iterator[list[str]]:
     for schedule, end in SCHEDULES.items():
         for name in ORDERS:
             run = functools.partial(train, name, data, test)
-            found = np.array([[run(x, end, k) for k in range(SEEDS)] for x in RATES])
+            found: Any = np.array(
+                [[run(x, end, k) for k in range(SEEDS)] for x in RATES]
+            )
             best = int(np.nanargmin(found[..., 0].mean(1)))
             figures = map(report.spread, found[best].T, (3, 1))
             yield [schedule, name, *figures, report.rate(RATES, best)]

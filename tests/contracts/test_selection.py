@@ -10,7 +10,7 @@ import pytest
 
 from tests.support import selection
 from tests.support.paths import ROOT
-from tests.support.registry import ALGORITHMS
+from tests.support.subjects import SUBJECTS
 
 
 class Case:
@@ -26,12 +26,12 @@ def values(cases, name):
 
 
 def test_a_sample_has_the_central_algorithms_and_every_layout():
-    product = itertools.product(ALGORITHMS, range(6))
+    product = itertools.product(SUBJECTS, range(6))
     chosen = selection.sample(
-        [Case(pytest.mark.sample(9), name=x, layout=k) for x, k in product]
+        [Case(pytest.mark.sample(10), name=x, layout=k) for x, k in product]
     )
     names = set(values(chosen, "name"))
-    assert len(names) == len(chosen) == 9
+    assert len(names) == len(chosen) == 10
     assert names > selection.CENTRAL
     assert set(values(chosen, "layout")) == set(range(6))
 

@@ -82,6 +82,9 @@ class Algorithm(NamedTuple):
     # Whether it looks at whole arrays, so that its results depend on how the entries
     # are divided into leaves, and these among a worker's devices
     sees_arrays: bool = False
+    # Whether its state has arrays for a device's parts that no spec can cut from those
+    # of the whole model, so that `init` must run inside a map with a model axis
+    needs_init_of_parts: bool = False
     # Why a training has no derivative, or None if it has one almost everywhere
     no_derivative: str | None = None
 
@@ -942,3 +945,4 @@ _mark(
     *("send_less_flat", "send_less_flat_streaming"),
     no_derivative="its levels are rounded to bfloat16, so the exchange is a staircase",
 )
+_mark("powersgd", "ringleader", needs_init_of_parts=True)

@@ -71,7 +71,8 @@ class Stream(Exchange[StreamingBackground, StreamingPacing, StreamingAction]):
         leaves: Named | None = None
         for action in self.pacing.await_first_batch():
             leaves = self.act(action, leaves or self.common())
-        return seed, self._hosts.tell(lambda: self._background.reading.reshuffles)
+        reading: Any = self._hosts.is_first and self._background.reading
+        return seed, self._hosts.tell(lambda: reading.reshuffles)
 
     def note_batch_used(self) -> None:
         """Notes that a step has used `pacing.batch`."""
