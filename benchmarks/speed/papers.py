@@ -5,7 +5,7 @@ ratios of CPU seconds, or of real ones on accelerators, as medians of pairs. Mem
 compilation are those of the update of Llama with 1.2 billion parameters, from shapes.
 
 `--before CHECKOUT` compares with that version's algorithms in place of `pmean`.
-`--growth` shows the update with ten times the leaves, and ten times the workers.
+`--growth 8` shows the update with ten times the leaves, and ten times the workers.
 """
 
 import time
@@ -174,10 +174,14 @@ def compare(methods: Methods, baselines: dict[str, str], options: Any) -> None:
     print_table("Time as a multiple of the baseline's", header, rows)
 
 
-def growth(repeats: int) -> None:
+def growth(names: list[str], workers: int, repeats: int) -> None:
     """Prints by which factors the time and the memory of an update grow."""
     # Each device has several workers in all cases, so that the layout stays the same.
-    cases = {"first": (4, 8), "leaves": (40, 8), "workers": (4, 80)}
+    cases = {
+        "first": (4, workers),
+        "leaves": (40, workers),
+        "workers": (4, 10 * workers),
+    }
 
     def row(name: str) -> list[str]:
         runners, nbytes = {}, {}
@@ -191,7 +195,7 @@ def growth(repeats: int) -> None:
         return [name, *(f"{np.median(x):.1f}" for x in factors)]
 
     header = ["", "leaves: time", "memory", "workers: time", "memory"]
-    print_table("Factors for ten times as many", header, map(row, ["AdamW", *PAPERS]))
+    print_table("Factors for ten times as many", header, map(row, ["AdamW", *names]))
 
 
 def main() -> None:
@@ -202,11 +206,12 @@ def main() -> None:
     parser.add_argument("--shapes", choices=MODELS, default="llama", help="to compile")
     parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--before", type=Path, metavar="CHECKOUT")
-    parser.add_argument("--growth", action="store_true")
+    parser.add_argument("--growth", type=int, metavar="WORKERS", help="such as 8")
+    parser.add_argument("--only", nargs="+", choices=PAPERS, default=PAPERS)
     options = parser.parse_args()
     jax.config.update("jax_num_cpu_devices", DEVICES)
     if options.growth:
-        return growth(options.repeats)
+        return growth(options.only, options.growth, options.repeats)
     methods = methods_of(dj)
     baselines = dict.fromkeys(PAPERS, "AdamW") | {"APAM": "AMSGrad"}
     if options.before:
@@ -217,7 +222,8 @@ def main() -> None:
             for name in PAPERS
             for label, of_version in ((name, methods), (baselines[name], earlier))
         }
-    compare(methods, baselines, options)
+    needed = {*options.only, *map(baselines.get, options.only)}
+    compare({k: x for k, x in methods.items() if k in needed}, baselines, options)
 
 
 if __name__ == "__main__":

@@ -277,8 +277,8 @@ def balance_apart(
     held = axis.of_device(running).reshape(-1)
     # Inner products of all vectors with each other and with the running sum,
     # [n * P, n * P + 1], summed over the slices of all devices.
-    products = _products([vectors], [jnp.concatenate([vectors, held[None]])])
-    products = axis.device_total(products)
+    parts = [_products([vectors], [others]) for others in (vectors, held[None])]
+    products = axis.device_total(jnp.concatenate(parts, 1))
     # Rows are ordered by worker, but vectors are balanced by pair. Reordering the small
     # matrix of products is cheaper than reordering the vectors.
     sequence = jnp.arange(n * count, dtype=jnp.int32).reshape(n, count).T.reshape(-1)

@@ -1,9 +1,16 @@
 """DEF and DEF-A: error feedback, with gradients at a detached model.
 
-`_Rule` has the equations, which all paths call. Updates are added, so their signs are
-the opposite of the paper's. Only the compression and its all-reduce have a fast path,
-`_def_sparse`. It runs for a selection such as `random_block`, with `period` and
-`feedback` 1, parameters of at least float32, and a `detach` of 0 or from 0.1 on.
+`_Rule` and `_compressed` have the equations. Updates are added, so their signs are the
+opposite of the paper's. With `detach` 0, the parameters are the shared model.
+
+Two shortcuts save time and memory, with `period` 1 and parameters of at least float32:
+
+- From `SMALL_DETACH` on, the residual is not stored, but is `implied_residual`.
+- Then, or with `detach` 0, `_def_sparse` replaces `_compressed` for a selection such as
+  `random_block`, if `feedback` is 1. It calls `_Rule` entry by entry, and `next_shared`
+  only for the entries that are sent.
+
+To try equations for which these do not hold, set `SMALL_DETACH` to 2.
 """
 
 from typing import Any, Literal, NamedTuple, get_args

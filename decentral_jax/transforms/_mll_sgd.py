@@ -116,15 +116,16 @@ def operating_rates(
                 f"rates must be one number, or one number per worker in the shape "
                 f"{sizes} of axis_name={axis_name!r}, got shape {table.shape}."
             )
-        new, inner_state = inner.update(updates, state.inner, params, **extra_args)
         if isinstance(table, np.ndarray) and (table == 1).all():
-            return new, OperatingRatesState(advance(state.count), inner_state)
-        key = axis.step_key(seed, state.count)
-        # Each worker draws the numbers of all workers, and takes its own: this is
-        # cheaper than one key per worker.
-        drawn = jax.random.uniform(key, sizes, jnp.float32)[index]
-        p = jnp.asarray(jnp.broadcast_to(table, sizes), jnp.float32)[index]
-        operates = drawn < p
+            operates = True  # XLA then drops the choices below, and their copies
+        else:
+            # Each worker draws the numbers of all workers, and takes its own: this is
+            # cheaper than one key per worker.
+            key = axis.step_key(seed, state.count)
+            drawn = jax.random.uniform(key, sizes, jnp.float32)[index]
+            p = jnp.asarray(jnp.broadcast_to(table, sizes), jnp.float32)[index]
+            operates = drawn < p
+        new, inner_state = inner.update(updates, state.inner, params, **extra_args)
         # Without a step, the update is 0 and the inner state does not change.
         new = jax.tree.map(lambda u: jnp.where(operates, u, jnp.zeros_like(u)), new)
         inner_state = optax.tree.where(operates, inner_state, state.inner)

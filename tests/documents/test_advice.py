@@ -180,16 +180,16 @@ def test_the_planner_has_the_measured_worth_of_send_less():
 
 
 def test_the_pages_have_the_stored_heats_of_the_race():
-    outcomes = results.near_target()
-    lead, *speedups = re.findall(r"\d\.\d", marked("headline"))
+    outcomes, speedups = results.near_target(), []
     rows = results.table(outcomes).rows
     assert measured_rows("race/headline") == [*map(list, rows)]
-    for link, speedup in zip(SLOW_LINKS, speedups, strict=True):
+    for link in SLOW_LINKS:
         best = results.best_seconds(outcomes, link)
         seconds = {ENTRANTS[name].program: x for name, x in best.items()}
         rival = min(x for program, x in seconds.items() if program not in results.OURS)
-        found = [f"{x / seconds['send_less']:.1f}" for x in (rival, seconds[ALONE])]
-        assert found == [lead, speedup]
+        ours = min(seconds[program] for program in results.OURS)
+        speedups += [f"{x / ours:.1f}" for x in (rival, seconds[ALONE])]
+    assert re.findall(r"\d\.\d", marked("headline")) == speedups
 
 
 def test_the_results_have_the_measured_worth_of_each_rule():
