@@ -32,10 +32,13 @@ def varying_along(tree: PyTree, names: Iterable[str]) -> PyTree:
     wanted = frozenset(names)
 
     def mark(x):
-        missing = tuple(sorted(wanted - varying_axes(x)))
-        return lax.pcast(x, missing, to="varying") if missing else x
+        kind = jax.typeof(x).mat
+        # A partial sum, which JAX calls unreduced, differs already.
+        for name in sorted(wanted - kind.varying - kind.unreduced):
+            x = lax.pcast(x, name, to="varying")
+        return x
 
-    return jax.tree.map(mark, tree)
+    return jax.tree.map(mark, tree) if wanted else tree
 
 
 def groups_by_type(leaves: Sequence[Any]) -> list[list[int]]:

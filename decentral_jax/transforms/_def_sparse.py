@@ -88,7 +88,7 @@ def _stacked(
     keys = selection.keys(key, structure.num_leaves, axis)
     # If XLA does not see these numbers, it compiles leaves of one shape only once.
     numbers = barrier(stack(np.arange(structure.num_leaves, dtype=np.uint32)))
-    own_keys = [*map(functools.partial(_entries, keys), numbers)]
+    own_keys = [*map(functools.partial(_entries, jnp.asarray(keys)), numbers)]
     return [own_keys, *map(stack, lists)], lambda x: structure.unflatten(unstack(x))
 
 

@@ -53,3 +53,15 @@ def test_the_derivative_of_a_mean_loss_stays_the_workers_own_gradient():
     """With the type of `pmean`, which `out_specs=P()` needs, it would be an eighth."""
     gradient = jax.grad(lambda x: dj.average(x**2))
     np.testing.assert_allclose(shard_map(gradient, 8)(VALUES), 2 * VALUES)
+
+
+def test_a_periodic_algorithm_runs_in_a_shard_map_without_jit():
+    tx = dj.local_sgd(1.0, period=2)
+
+    def update(x, count):
+        state = optax.tree.set(tx.init(x), count=count[0])
+        return tx.update(x, state, 0 * x)[0]
+
+    mesh, spec = jax.sharding.Mesh(jax.devices(), "workers"), jax.P("workers")
+    mapped = jax.shard_map(update, mesh=mesh, in_specs=spec, out_specs=spec)
+    np.testing.assert_allclose(mapped(VALUES, np.ones(8, "int32")), -3.5)
