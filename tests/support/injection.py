@@ -18,6 +18,7 @@ FLOATS = {
     "eps": (2**-8, 2**-6),
     "factor": (0.5, 0.25),
     "feedback": (0.75, 0.5),
+    "gossip_momentum": (0.25, 0.125),
     "momentum": (0.5, 0.75),
     "power": (1.0, 0.5),
     "radius": (0.5, 1.0),
