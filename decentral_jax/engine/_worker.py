@@ -109,8 +109,8 @@ class Worker:
         return Ready(self._index, jax.eval_shape(lambda batch: batch, self._ahead[0]))
 
     def own_copy(self, model: Model) -> Model:
-        """Returns a model on this worker's device."""
-        return _on(self.device, model)
+        """Returns a model on this worker's device, once the transfer has ended."""
+        return jax.block_until_ready(_on(self.device, model))
 
     def compute(self, model: Model) -> Gradient | Ended:
         """Computes the gradient of the next batch."""
