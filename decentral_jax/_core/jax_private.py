@@ -44,8 +44,13 @@ inside_jit = (
 
 
 def bound_axis_names() -> list[object]:
-    """Returns the names of all bound axes; none if JAX does not tell."""
+    """Returns the names of all bound axes, for a message; none if JAX does not tell."""
     return (_find("extend.core", "unsafe_get_axis_names_DO_NOT_USE") or list)()
+
+
+def is_in_split_vmap() -> bool:
+    """Returns whether an Explicit axis splits a `vmap`; False if JAX does not tell."""
+    return bool(_find("_src.core", "trace_ctx.axis_env.explicit_mesh_axis_names"))
 
 
 def has_started() -> bool:

@@ -13,7 +13,7 @@ import jax
 import optax
 from jax.sharding import AxisType, PartitionSpec
 
-from decentral_jax._core.jax_private import bound_axis_names
+from decentral_jax._core.jax_private import is_in_split_vmap
 from decentral_jax._core.numbers import PyTree, with_zeros_for_shapes
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -44,7 +44,7 @@ def _needs_auto_axes(tree: PyTree) -> bool:
     # In a `shard_map` with Explicit axes left, JAX fails to sum over a `vmap` axis.
     # If one of them splits a `vmap` axis, the types inside the map do not show it.
     arrays = (x for x in jax.tree.leaves(tree) if isinstance(x, jax.Array))
-    return bool(mesh.manual_axes or bound_axis_names()) or any(
+    return bool(mesh.manual_axes or is_in_split_vmap()) or any(
         any(jax.typeof(x).sharding.spec) for x in arrays
     )
 
