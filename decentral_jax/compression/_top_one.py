@@ -115,7 +115,6 @@ class TopOne(Codec):
         return count, groups, width, np.min_scalar_type(count - 1)
 
 
-@jax.custom_jvp
 def _first_largest(values: jax.Array, numbers: jax.Array) -> tuple[jax.Array, ...]:
     """Returns the entry of largest magnitude in each column, and its number."""
 
@@ -127,15 +126,20 @@ def _first_largest(values: jax.Array, numbers: jax.Array) -> tuple[jax.Array, ..
 
     last = jnp.full_like(numbers, jnp.iinfo(numbers.dtype).max, shape=())
     start = jnp.zeros_like(values, shape=()), last
-    return lax.reduce((values, numbers), start, larger, (0,))
+    # JAX cannot differentiate a reduction that also has integers.
+    kept, number = lax.reduce((lax.stop_gradient(values), numbers), start, larger, (0,))
+    return _taken(kept, values, numbers == number[None]), number
 
 
-@_first_largest.defjvp
-def _first_largest_jvp(primals, tangents):
-    """JAX cannot differentiate a reduction that also has integers."""
-    values, positions = _first_largest(*primals)
-    kept = jnp.where(primals[1] == positions[None], tangents[0], 0).sum(0)
-    return (values, positions), (kept, np.zeros(positions.shape, jax.dtypes.float0))
+@jax.custom_jvp
+def _taken(kept: jax.Array, values: jax.Array, is_kept: jax.Array) -> jax.Array:
+    """Returns `kept`, with the derivative of the entries that it was taken from."""
+    return kept
+
+
+@_taken.defjvp
+def _taken_jvp(primals, tangents):
+    return _taken(*primals), jnp.where(primals[2], tangents[1], 0).sum(0)
 
 
 def _first_largest_by_row(
