@@ -23,6 +23,12 @@ from pathlib import Path
 import optax
 
 import decentral_jax as dj
+from benchmarks.compiled.language_model import SIZES, abstract
+from benchmarks.compiled.programs import (
+    compiled_program,
+    initial_state,
+    stacked,
+)
 from benchmarks.speed.compression import (
     SGD,
     print_added_times,
@@ -30,14 +36,7 @@ from benchmarks.speed.compression import (
     step,
     variants,
 )
-from benchmarks.tpu.language_model import SIZES, abstract
-from benchmarks.tpu.programs import (
-    devices,
-    initial_state,
-    libtpu_version,
-    simulated,
-    stacked,
-)
+from benchmarks.tpu.chips import devices, libtpu_version
 from benchmarks.tpu.schedule import Times
 from decentral_jax._core.numbers import PyTree
 from experiments.support import command
@@ -55,7 +54,7 @@ def main() -> None:
 
     def times(step: Callable[[PyTree], PyTree], state: PyTree) -> Times:
         lowered = workers.spmd(step, donate_argnums=0).lower(state)
-        return simulated(lowered, workers).times
+        return compiled_program(lowered, workers).times
 
     def times_of(tx: optax.GradientTransformation) -> Times:
         return times(partial(step, tx), (params, initial_state(tx, params, workers)))

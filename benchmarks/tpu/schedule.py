@@ -20,11 +20,12 @@ The assumptions are those of `Chip`, and:
 
 import collections
 import dataclasses
-import math
 import re
-from typing import NamedTuple, Self
+from typing import NamedTuple
 
-from benchmarks.tpu.collectives import connected
+from benchmarks.compiled import hlo
+from benchmarks.compiled.collectives import connected
+from benchmarks.compiled.hlo import PERMUTE, REDUCTIONS, Operation
 from benchmarks.tpu.links import NETWORK, Link, loads
 from decentral_jax.communication import SENT
 from decentral_jax.workers._placement import Network
@@ -56,30 +57,17 @@ CHIPS = {
 }
 
 # Operations that take no time, or happen beside the computation.
-FREE = {"parameter", "constant", "bitcast", "get-tuple-element", "tuple", "iota"}
-FREE |= {"after-all", "opt-barrier", "partition-id", "replica-id"}
+FREE = hlo.WITHOUT_WORK | {"iota", "partition-id", "replica-id"}
 FREE |= {"copy-start", "copy-done", "slice-start", "slice-done"}
 FREE |= {"send-done", "recv", "recv-done"}
 # Custom calls without work of their own: the ends of an asynchronous collective, and
 # several arrays seen as one.
 MARKERS = re.compile(r'_target="(AsyncCollective(Start|Done)|ConcatBitcast)"')
-REDUCTIONS = ("all-reduce", "all-gather", "reduce-scatter", "all-to-all")
 IRREGULAR = ("sort", "gather", "scatter")
-PERMUTE = "collective-permute"
-
-
-class Operation(NamedTuple):
-    """One operation of a compiled program."""
-
-    name: str
-    shape: str
-    opcode: str
-    operands: tuple[str, ...]
-    line: str
 
 
 @dataclasses.dataclass
-class Times:
+class Times(hlo.Totals):
     """What a part of a program does, in seconds and bytes per chip.
 
     Attributes:
@@ -104,12 +92,6 @@ class Times:
     between_slices: float = 0.0
     synchronous: int = 0
 
-    def add(self, other: Self, times: int = 1) -> None:
-        """Appends another part, executed a number of times."""
-        for field in dataclasses.fields(self):
-            value = getattr(self, field.name) + times * getattr(other, field.name)
-            setattr(self, field.name, value)
-
 
 class Schedule:
     """A compiled program, and its simulation on a network of chips.
@@ -125,7 +107,7 @@ class Schedule:
         self._chip = chip
         self._network = network
         self._per_worker = per_worker
-        parts, self._entry = _parse(text)
+        parts, self._entry = hlo.parse(text)
         self._parts = _counted_once(parts)
         self._times: dict[str, Times] = {}
         # Number of fusions of each chain: in the program, and not yet passed.
@@ -166,20 +148,20 @@ class Schedule:
                 self._start(times, operation, size, alone, times.total + alone, ends)
             elif opcode == "send":
                 # XLA exchanges arrays between slices through the hosts.
-                size = sum(_sizes(self._shapes[operation.operands[0]]))
+                size = sum(hlo.sizes(self._shapes[operation.operands[0]]))
                 hosts = self._network.hosts
                 alone = size * hosts.count(hosts[0]) / self._chip.host
                 times.between_slices += size
                 times.transfer += alone
                 ends[operation.name] = times.total + alone
             elif opcode == "while":
-                body = self._simulate(_called(operation, "body"))
+                body = self._simulate(hlo.called(operation, "body"))
                 times.add(body, self._trips(operation))
             elif opcode == "conditional":
-                branches = map(self._simulate, _branches(operation))
+                branches = map(self._simulate, hlo.branches(operation))
                 times.add(max(branches, key=lambda branch: branch.total))
             elif opcode == "call":
-                times.add(self._simulate(_called(operation, "to_apply")))
+                times.add(self._simulate(hlo.called(operation, "to_apply")))
             elif opcode not in FREE:
                 self._compute(times, operation, ends)
         return times
@@ -216,8 +198,8 @@ class Schedule:
         XLA may split a collective over several fusions with the same chain number. It
         then runs beside everything between the first one and the last one.
         """
-        fused = self._parts.get(_called(operation, "calls"), [])
-        inside = [op for op in fused if op.opcode in (*REDUCTIONS, PERMUTE)]
+        fused = self._parts.get(hlo.called(operation, "calls"), [])
+        inside = [op for op in fused if op.opcode in hlo.COLLECTIVES]
         chains = [_chain(op) or op.name for op in inside]
         for op, chain in zip(inside, chains, strict=True):
             if chain not in ends:
@@ -243,20 +225,20 @@ class Schedule:
         """Returns how long the operation computes."""
         if cycles := _cycles(operation):
             return cycles / self._chip.clock
-        fused = self._parts.get(_called(operation, "calls"), [])
+        fused = self._parts.get(hlo.called(operation, "calls"), [])
         if any(MARKERS.search(op.line) for op in (operation, *fused)):
             return 0.0
         arrays = [operation.shape, *(self._shapes[name] for name in operation.operands)]
-        return sum(sum(_sizes(shape)) for shape in arrays) / self._chip.memory
+        return sum(sum(hlo.sizes(shape)) for shape in arrays) / self._chip.memory
 
     def _is_irregular(self, operation: Operation) -> bool:
         """Returns whether the data decide which entries the operation moves where."""
-        fused = self._parts.get(_called(operation, "calls"), [])
+        fused = self._parts.get(hlo.called(operation, "calls"), [])
         return operation.opcode in IRREGULAR or any(map(self._is_irregular, fused))
 
     def _permute(self, operation: Operation) -> tuple[float, dict[Link, float]]:
         """Returns the bytes of a permute, and the seconds that each link takes."""
-        size = sum(sum(_sizes(self._shapes[name])) for name in operation.operands)
+        size = sum(sum(hlo.sizes(self._shapes[name])) for name in operation.operands)
         pairs = ((i, j) for i, j in self._groups(operation))
         speeds = self._chip.host, self._chip.link
         return size, {
@@ -266,7 +248,7 @@ class Schedule:
 
     def _reduction(self, operation: Operation) -> tuple[float, float]:
         """Returns the bytes that a collective of a group sends, and its duration."""
-        size = sum(sum(_sizes(self._shapes[name])) for name in operation.operands)
+        size = sum(sum(hlo.sizes(self._shapes[name])) for name in operation.operands)
         groups = self._groups(operation)
         group = max(groups, key=len)
         hosts = self._network.hosts
@@ -284,38 +266,16 @@ class Schedule:
 
     def _trips(self, operation: Operation) -> int:
         """Returns the number of iterations of a loop, the bound of its counter."""
-        known = re.search(r'known_trip_count":\{"n":"(\d+)"', operation.line)
-        if known:
-            return int(known[1])
-        condition = self._parts[_called(operation, "condition")]
-        inner = [self._parts.get(_called(op, "calls"), []) for op in condition]
+        if (known := hlo.known_trips(operation)) is not None:
+            return known
+        condition = self._parts[hlo.called(operation, "condition")]
+        inner = [self._parts.get(hlo.called(op, "calls"), []) for op in condition]
         bounds = [
             int(match[1])
             for op in [*condition, *(op for part in inner for op in part)]
             if (match := re.search(r"= s32\[\]\S* constant\((\d+)\)", op.line))
         ]
         return max(bounds, default=1)
-
-
-def _parse(text: str) -> tuple[dict[str, list[Operation]], str]:
-    """Returns the operations of each part of a program, and the name of the entry."""
-    parts: dict[str, list[Operation]] = {}
-    entry = ""
-    part = None
-    for line in text.splitlines():
-        if part is None:
-            if match := re.match(r"(ENTRY )?%?([\w.\-]+) \(.*\{\s*$", line):
-                part = parts[match[2]] = []
-                entry = match[2] if match[1] else entry
-        elif line.startswith("}"):
-            part = None
-        elif match := re.match(
-            r"\s+(?:ROOT )?%([\w.\-]+) = (.*?) ([a-z][a-z0-9\-]*)\((.*)", line
-        ):
-            name, shape, opcode, rest = match.groups()
-            operands = tuple(re.findall(r"%([\w.\-]+)", rest.split("), ")[0]))
-            part.append(Operation(name, shape, opcode, operands, line))
-    return parts, entry
 
 
 def _counted_once(parts: dict[str, list[Operation]]) -> dict[str, list[Operation]]:
@@ -326,7 +286,7 @@ def _counted_once(parts: dict[str, list[Operation]]) -> dict[str, list[Operation
     """
     # The part in which each fusion runs, and the part in which each chain starts.
     runs_in = {
-        _called(op, "calls"): name for name, part in parts.items() for op in part
+        hlo.called(op, "calls"): name for name, part in parts.items() for op in part
     }
     starts = {
         _chain(op): runs_in.get(name)
@@ -361,26 +321,3 @@ def _chain(operation: Operation) -> str:
     """Returns the number of the chain that a fused collective belongs to, or ""."""
     match = re.search(r'chain_id="(\d+)"', operation.line)
     return f"chain {match[1]}" if match else ""
-
-
-def _called(operation: Operation, attribute: str) -> str:
-    """Returns the part of the program that an operation runs, or an empty string."""
-    match = re.search(rf"\b{attribute}=%([\w.\-]+)", operation.line)
-    return match[1] if match else ""
-
-
-def _branches(operation: Operation) -> list[str]:
-    """Returns the parts of the program that a conditional chooses from."""
-    match = re.search(r"branch_computations=\{(.*?)\}", operation.line)
-    if match:
-        return re.findall(r"%([\w.\-]+)", match[1])
-    return re.findall(r"(?:true|false)_computation=%([\w.\-]+)", operation.line)
-
-
-def _sizes(shape: str) -> list[float]:
-    """Returns the bytes of each array in a shape."""
-    arrays = re.findall(r"\b(?:pred|[a-z]+(\d+)\w*)\[([\d,]*)\]", shape)
-    return [
-        int(bits or 8) / 8 * math.prod(int(size) for size in sizes.split(",") if size)
-        for bits, sizes in arrays
-    ]

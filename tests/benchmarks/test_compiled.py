@@ -11,8 +11,10 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 import decentral_jax as dj
-from benchmarks.tpu.algorithms import algorithms, between_slices
-from benchmarks.tpu.programs import devices, programs, size_of, stacked
+from benchmarks.compiled.algorithms import algorithms, between_slices
+from benchmarks.compiled.gpu import Kernels, Work
+from benchmarks.compiled.programs import programs, size_of, stacked
+from benchmarks.tpu.chips import devices
 from benchmarks.tpu.schedule import Chip, Schedule
 from decentral_jax.compression._planes import eighths, pack, unpack
 from decentral_jax.workers._placement import Network
@@ -59,6 +61,15 @@ def test_simulated_schedule(cycles, exposed):
     assert times.total == max(20, 3 * cycles) + 40 + 60
     assert times.sent == 40
     assert times.synchronous == 1
+
+
+def test_the_work_of_a_gpu():
+    known = 'body=%body, backend_config={"known_trip_count":{"n":"3"}}'
+    kernels = Kernels(PROGRAM.replace("body=%body", known), 4)
+    assert kernels.work() == Work(4, 3 * 48 + 60, collectives=2, sent=40, loops=1)
+    # The loop hides the first of two messages.
+    assert kernels.overlap() == pytest.approx(1.5)
+    assert Kernels(PROGRAM, 4).work().waits == 1
 
 
 def test_sorting_without_an_estimate_is_counted_apart():

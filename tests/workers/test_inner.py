@@ -14,7 +14,7 @@ from jax.sharding import AxisType, Mesh
 from jax.sharding import PartitionSpec as P
 
 import decentral_jax as dj
-from benchmarks.tpu.collectives import groups
+from benchmarks.compiled.collectives import groups
 from decentral_jax.checkpoints import Checkpoints
 from tests.support.layers import linear_layer
 from tests.support.layouts import batched, named, nested_vmap

@@ -16,11 +16,13 @@ class Algorithm(NamedTuple):
       make: Builds the transformation.
       topology: Topology over which the workers gossip, or None.
       shape: Sizes of the worker axes by name, or None for one axis.
+      microbatches: Number of gradients that it takes in a step.
     """
 
     make: Callable[[], optax.GradientTransformation]
     topology: AnyTopology | None = None
     shape: Mapping[str, int] | None = None
+    microbatches: int = 1
 
 
 def algorithms(n: int) -> dict[str, Algorithm]:
@@ -91,6 +93,31 @@ def algorithms(n: int) -> dict[str, Algorithm]:
                 fragments=2,
                 delay=2,
                 exchange=dj.error_feedback(four_bits),
+            )
+        ),
+    }
+
+
+def papers(n: int) -> dict[str, Algorithm]:
+    """Returns the five papers and the recommended call, after two baselines."""
+    adamw = optax.adamw(1e-3)
+    others = algorithms(n)
+    hubs = n if n % 2 else n // 2
+    block = dj.compression.random_block(64)
+    return {
+        **{x: others[x] for x in ("all-reduce", "D-PSGD, ring", "DeTAG, 4 rounds")},
+        "DEF-A": Algorithm(lambda: dj.detached_sgd(adamw, block, variant="DEF-A")),
+        "D-GraB": Algorithm(
+            lambda: optax.chain(dj.d_grab(1024, n), adamw), microbatches=2
+        ),
+        "APAM": Algorithm(lambda: dj.apam(1e-3, dj.traces.round_robin(n, 1000))),
+        "MLL-SGD": Algorithm(
+            lambda: dj.mll_sgd(adamw, dj.topology.ring(hubs), tau=8, q=4),
+            shape={"hub": hubs, "worker": n // hubs},
+        ),
+        "send_less": Algorithm(
+            lambda: dj.send_less(
+                adamw, ratio=90, num_steps=10_000, outer="flat", streaming=True
             )
         ),
     }

@@ -1,4 +1,4 @@
-"""The model of the compiled programs: a transformer with scanned layers."""
+"""The model of the compiled programs: a transformer."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -22,6 +22,7 @@ class Size(NamedTuple):
     width: int
     layers: int
     heads: int
+    unroll: bool = False  # whether the program repeats the layers, in place of a loop
 
 
 SIZES = {
@@ -74,13 +75,14 @@ class Decoder(nnx.Module):
         )
         self.positions = nnx.Embed(CONTEXT, size.width, dtype=ACTIVATIONS, rngs=rngs)
         self.blocks = blocks(rngs)
+        self.unroll = size.unroll
         self.norm = nnx.LayerNorm(size.width, dtype=ACTIVATIONS, rngs=rngs)
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
         """Maps tokens `[batch, length]` to logits `[batch, length, vocabulary]`."""
 
         # The backward pass computes the activations of a layer again.
-        @nnx.scan(in_axes=(nnx.Carry, 0), out_axes=nnx.Carry)
+        @nnx.scan(in_axes=(nnx.Carry, 0), out_axes=nnx.Carry, unroll=self.unroll)
         @nnx.remat(prevent_cse=False)
         def forward(x, block):
             return _by_sequence(block(x))

@@ -1,95 +1,82 @@
-"""Training steps compiled for TPUs that this machine does not have.
+"""Training steps, compiled for accelerators that this machine does not have."""
 
-Requires the package libtpu, the extra `tpu`.
-"""
-
-import importlib.metadata
+import dataclasses
+import functools
 import itertools
 import math
-import os
 import time
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.experimental import topologies
 from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 import decentral_jax as dj
-from benchmarks.tpu.language_model import CONTEXT
-from benchmarks.tpu.schedule import CHIPS, Chip, Schedule, Times
+from benchmarks.compiled.gpu import Kernels
+from benchmarks.compiled.language_model import CONTEXT
+from benchmarks.tpu.chips import MEMORY_LIMIT, chip_of
+from benchmarks.tpu.schedule import Schedule, Times
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._exchange.inner import resolve
 from decentral_jax.workers._placement import Network
-from experiments.errors import UsageError
-from experiments.support.training import LossFn, train_step_with_loss
-
-# libtpu otherwise looks for a TPU, and allows only one process at a time.
-ENVIRONMENT = {
-    "ALLOW_MULTIPLE_LIBTPU_LOAD": "1",
-    "TPU_ACCELERATOR_TYPE": "v5litepod-8",
-    "TPU_SKIP_MDS_QUERY": "1",
-    "TPU_WORKER_HOSTNAMES": "localhost",
-    "TPU_WORKER_ID": "0",
-}
-
-# XLA's option for the share of the chip's memory, in percent, up to which it runs
-# transfers beside computation. Beyond it, XLA chooses the order that needs less memory.
-MEMORY_LIMIT = "xla_tpu_scheduler_percent_shared_memory_limit"
+from experiments.support.training import LossFn, apply_gradients
 
 
-class Program(NamedTuple):
+@dataclasses.dataclass
+class Program:
     """A compiled training step.
 
     Attributes:
-      times: Simulated times and bytes.
+      text: Its operations.
+      workers: Where it would run.
       scratch: Bytes of memory per chip beyond the arguments, which the results reuse.
       memory: Bytes of memory per chip, including the arguments.
       seconds: Seconds to compile.
       size: Bytes of the program itself.
     """
 
-    times: Times
+    text: str
+    workers: dj.Workers
     scratch: int
     memory: int
     seconds: float
     size: int
 
+    @functools.cached_property
+    def times(self) -> Times:
+        """The simulated times and bytes on TPUs."""
+        network = Network.of(list(self.workers.mesh.devices.flat))
+        assert network is not None
+        per_worker = math.prod(self.workers.inner.values())
+        chip = chip_of(self.workers)
+        return Schedule(self.text, chip, network, per_worker).simulate()
 
-def devices(name: str, num_slices: int = 1) -> Sequence[Any]:
-    """Returns descriptions of the devices of TPU slices, such as "v5e:2x4"."""
-    os.environ.update(ENVIRONMENT)
-    try:
-        topology = topologies.get_topology_desc(
-            platform="tpu", topology_name=name, num_slices=num_slices
-        )
-    except (ImportError, RuntimeError) as error:
-        raise UsageError(
-            f"cannot describe {name}: install libtpu, the extra tpu ({error})"
-        ) from error
-    return topology.devices
-
-
-def libtpu_version() -> str:
-    """Returns a sentence that names the compiler whose estimates a table shows."""
-    return f"Compiled by libtpu {importlib.metadata.version('libtpu')}."
+    def kernels(self, choose: Callable[..., Any] = max) -> Kernels:
+        """Returns the kernels on GPUs, with the dearest or the cheapest branches."""
+        return Kernels(self.text, self.workers.mesh.size, choose)
 
 
 def training_call(
-    tx: optax.GradientTransformation, loss: LossFn, scan: int
+    tx: optax.GradientTransformation, loss: LossFn | None, scan: int, microbatches: int
 ) -> Callable[..., Any]:
     """Returns what one call runs on a worker: a step, or a loop over `scan` batches."""
-    step = train_step_with_loss(tx, loss)
+
+    def step(carry, batch):
+        if loss is None:
+            return apply_gradients(tx, carry, batch), 0.0
+        gradient = functools.partial(jax.value_and_grad(loss), carry[0])
+        value, grads = (jax.vmap(gradient) if microbatches > 1 else gradient)(batch)
+        return apply_gradients(tx, carry, grads), value
 
     def call(params, state, batches):
         if scan == 1:
             (params, state), value = step((params, state), batches)
             return params, state, value
         (params, state), values = jax.lax.scan(step, (params, state), batches)
-        return params, state, values.mean()
+        return params, state, jnp.mean(values)
 
     return call
 
@@ -97,13 +84,14 @@ def training_call(
 def programs(
     tx: optax.GradientTransformation,
     params: PyTree,
-    loss: LossFn,
+    loss: LossFn | None,
     workers: dj.Workers,
     batch: int,
     scratch: int | None = None,
     scan: int = 1,
     specs: PyTree = None,
     specialize: bool = True,
+    microbatches: int = 1,
 ) -> Iterator[Program]:
     """Compiles the training step for each step of one period.
 
@@ -113,7 +101,7 @@ def programs(
     Args:
       tx: The algorithm. If workers have several chips, it runs in `dj.sharded`.
       params: Shapes of one worker's parameters.
-      loss: Function of parameters and tokens.
+      loss: Function of parameters and tokens. With None, a step gets its gradients.
       workers: Workers on the devices to compile for.
       batch: Number of sequences per worker.
       scratch: Bytes of memory beyond the arguments that XLA may use to run transfers
@@ -121,16 +109,22 @@ def programs(
       scan: Number of steps that one call runs in a `jax.lax.scan`.
       specs: How parameters are split over the chips of a worker, as in `dj.sharded`.
       specialize: Whether steps that exchange differently are programs of their own, as
-        in `dj.Workers.spmd`.
+        in `dj.Workers.spmd`. If not, there is one program.
+      microbatches: Number of gradients that the algorithm takes in a step.
 
     Yields:
       The program of each step, or of each call.
     """
-    scan_shape = () if scan == 1 else (scan,)
-    tokens = jax.ShapeDtypeStruct((*scan_shape, batch, CONTEXT), jnp.int32)
     sharded_tx = dj.sharded(tx, specs) if workers.inner else tx
     all_params = stacked(params, workers, specs)
-    batches = stacked(tokens, workers, PartitionSpec(*[None] * len(scan_shape), "fsdp"))
+    leading = [size for size in (scan, microbatches) if size > 1]
+    if loss is None:
+        grads = jax.tree.map(lambda x: x.update(shape=(*leading, *x.shape)), params)
+        batches = stacked(grads, workers)
+    else:
+        shape = *leading, batch // microbatches, CONTEXT
+        split = PartitionSpec(*[None] * len(leading), "fsdp")
+        batches = stacked(jax.ShapeDtypeStruct(shape, jnp.int32), workers, split)
     initial = initial_state(sharded_tx, all_params, workers)
     compiler_options = workers.compiler_options
     if scratch is not None:
@@ -138,11 +132,14 @@ def programs(
         share = allowed / chip_of(workers).capacity
         compiler_options[MEMORY_LIMIT] = math.ceil(100 * share)
     step = workers.spmd(
-        training_call(sharded_tx, loss, scan),
+        training_call(sharded_tx, loss, scan, microbatches),
         (0, 1),
         specialize=specialize,
         compiler_options=compiler_options,
     )
+    if not specialize or microbatches > 1:
+        yield compiled_program(step.lower(all_params, initial, batches), workers)
+        return
     compiled: dict[str, Program] = {}
     costs = dj.communication_costs(tx, params, axis_sizes=workers.sizes)
     before_each = states(tx, params, initial, workers, math.lcm(len(costs), scan))
@@ -150,38 +147,29 @@ def programs(
         lowered = step.lower(all_params, state, batches)
         text = lowered.as_text()
         if text not in compiled:
-            compiled[text] = simulated(lowered, workers)
+            compiled[text] = compiled_program(lowered, workers)
         yield compiled[text]
 
 
-def simulated(lowered: jax.stages.Lowered, workers: dj.Workers) -> Program:
-    """Compiles a program and simulates its schedule."""
+def compiled_program(lowered: jax.stages.Lowered, workers: dj.Workers) -> Program:
+    """Compiles a program and reads its text and its memory."""
     start = time.perf_counter()
     compiled = lowered.compile()
     seconds = time.perf_counter() - start
-    network = Network.of(list(workers.mesh.devices.flat))
-    assert network is not None
     text = compiled.as_text()
     memory = compiled.memory_analysis()
     assert text is not None
     assert memory is not None
-    per_worker = math.prod(workers.inner.values())
-    times = Schedule(text, chip_of(workers), network, per_worker).simulate()
     outside = memory.output_size_in_bytes - memory.alias_size_in_bytes
     scratch = memory.temp_size_in_bytes + outside
     return Program(
-        times=times,
+        text=text,
+        workers=workers,
         scratch=scratch,
         memory=memory.argument_size_in_bytes + scratch,
         seconds=seconds,
         size=memory.generated_code_size_in_bytes,
     )
-
-
-def chip_of(workers: dj.Workers) -> Chip:
-    """Returns the speeds and the memory of the workers' chips."""
-    kind = next(iter(workers.sharding.device_set)).device_kind
-    return CHIPS["v5e" if "lite" in kind else "v5p"]
 
 
 def size_of(tree: PyTree) -> int:
