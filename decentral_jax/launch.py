@@ -151,8 +151,8 @@ def run(
         )
     tpu_addresses = _free_addresses(processes if _tpus.visible() else 0)
     tpus: list[dict[str, str]] = [{}] * processes  # variables of each process
-    if (peers or sites) and len(tpu_addresses) > 1:
-        if obstacle := _tpus.obstacle(processes, devices):
+    if len(tpu_addresses) > 1:
+        if obstacle := _tpus.obstacle(processes, devices, one_job=not (peers or sites)):
             _say(f"all processes run on CPUs, because {obstacle}")
             tpus = [{"JAX_PLATFORMS": "cpu"}] * processes
         else:

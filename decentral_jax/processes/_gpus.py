@@ -1,10 +1,13 @@
 """How processes on one machine divide its NVIDIA GPUs, before they start JAX."""
 
 import os
+import shutil
+import subprocess
 from pathlib import Path
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 DEVICE_FILES = Path("/dev")
+WSL_PROGRAM = "/usr/lib/wsl/lib/nvidia-smi"
 USUAL_SHARE = 0.75  # of a GPU's memory, which JAX takes by default
 
 
@@ -16,7 +19,20 @@ def visible() -> list[str]:
         names = [name.strip() for name in os.environ[VISIBLE].split(",")]
         return [name for name in names if name and not name.startswith("-")]
     # A container numbers its GPUs from 0, whatever their files are called.
-    return [str(k) for k, _ in enumerate(DEVICE_FILES.glob("nvidia[0-9]*"))]
+    count = len([*DEVICE_FILES.glob("nvidia[0-9]*")])
+    if not count and (DEVICE_FILES / "dxg").exists():
+        count = _count_under_wsl()
+    return [str(k) for k in range(count)]
+
+
+def _count_under_wsl() -> int:
+    """Asks the driver, since WSL2 has one file for all GPUs; else assumes one GPU."""
+    command = [shutil.which("nvidia-smi") or WSL_PROGRAM, "--list-gpus"]
+    try:
+        listed = subprocess.run(command, capture_output=True, check=True, timeout=30)
+    except (OSError, subprocess.SubprocessError):
+        return 1
+    return sum(line.startswith(b"GPU ") for line in listed.stdout.splitlines())
 
 
 def lack(needed: int) -> bool:

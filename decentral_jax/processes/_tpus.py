@@ -35,11 +35,16 @@ def _is_tpu(device: Path) -> bool:
     return False
 
 
-def obstacle(jobs: int, devices: int) -> str | None:
-    """Returns why the jobs cannot have so many chips each, with a remedy; or None."""
-    if jobs * devices > len(visible()):
+def obstacle(processes: int, devices: int, one_job: bool = False) -> str | None:
+    """Returns why processes cannot have so many chips each, with a remedy; or None."""
+    if one_job:
         return (
-            f"they need {jobs * devices} TPU chips, and there are only "
+            "the launcher cannot divide TPU chips within one job: for TPUs, start one "
+            "process, which gets all chips"
+        )
+    if processes * devices > len(visible()):
+        return (
+            f"they need {processes * devices} TPU chips, and there are only "
             f"{len(visible())}: for TPUs, start fewer processes, or give each fewer "
             "devices"
         )

@@ -109,3 +109,16 @@ def test_no_product_of_matrices_is_left_to_tf32(name):
     products = [x for x in found if x.primitive.name == "dot_general"]
     highest = (jax.lax.Precision.HIGHEST,) * 2
     assert all(x.params["precision"] == highest for x in products)
+
+
+def test_under_wsl_the_driver_counts_the_gpus(gpus, tmp_path, monkeypatch):
+    monkeypatch.delenv(_gpus.VISIBLE, raising=False)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(_gpus, "DEVICE_FILES", tmp_path)
+    monkeypatch.setattr(_gpus, "WSL_PROGRAM", tmp_path / "driver")
+    assert _gpus.visible() == []
+    (tmp_path / "dxg").touch()
+    assert _gpus.visible() == ["0"]
+    (tmp_path / "driver").write_text("#!/bin/sh\necho GPU 0: RTX\necho GPU 1: RTX\n")
+    (tmp_path / "driver").chmod(0o755)
+    assert _gpus.visible() == ["0", "1"]

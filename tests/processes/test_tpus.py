@@ -64,3 +64,12 @@ def test_one_site_and_sites_on_cpus_are_left_alone(capfd, monkeypatch):
     jobs, said = launched(capfd, 2, 4)
     assert not said
     assert "TPU_VISIBLE_CHIPS" not in jobs[0]
+
+
+def test_the_processes_of_one_job_do_not_all_claim_the_chips(capfd):
+    command = [sys.executable, "-S", "-c", PROGRAM]
+    for processes, on_cpus in (2, 2), (1, 0):
+        assert launch.run(command, processes) == 0
+        printed = capfd.readouterr()
+        assert printed.out.count('"JAX_PLATFORMS": "cpu"') == on_cpus
+        assert ("start one process" in printed.err) == bool(on_cpus)
