@@ -11,6 +11,7 @@ import numpy as np
 from jax import lax
 
 from decentral_jax._core.numbers import PyTree, widened
+from decentral_jax._core.varying import barrier
 from decentral_jax._rules.block_rule import Blocks, message_bytes
 
 # A leaf with fewer blocks per fragment is joined with others before it is divided.
@@ -94,11 +95,14 @@ class Turns:
             return jnp.where(is_inside, blocks.astype(widened(blocks.dtype)), 0)
 
         def replace(fragment: Fragment) -> PyTree:
+            # XLA would copy a leaf that is overwritten before all reads have ended.
+            olds, fragment = barrier(([*wholes.values()], fragment))
+            old = dict(zip(wholes, olds, strict=True))
             results = list(leaves)
             for units, array in zip(self._groups, fragment, strict=True):
                 *parts, _ = jnp.split(array, np.cumsum([unit.each for unit in units]))
                 for unit, new in zip(units, parts, strict=True):
-                    whole = _replaced(wholes[unit], unit, turn, new)
+                    whole = _replaced(old[unit], unit, turn, new)
                     ends = np.cumsum([self._blocks[i].count for i in unit.leaves])
                     arrays = jnp.split(whole, ends[:-1])
                     for i, x in zip(unit.leaves, arrays, strict=True):

@@ -12,6 +12,7 @@ from jax import lax
 
 from decentral_jax._core.checks import check_weight
 from decentral_jax._core.numbers import advance, wide, widest
+from decentral_jax._core.varying import barrier
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.inner import sum_over_parts
 from decentral_jax._programs.overlap import beside_gradient
@@ -104,7 +105,9 @@ def stream_flat_changes(
         measured = state.measured._replace(agreement=average)
         state = state._replace(common=common, momentum=momentum, measured=measured)
         state = with_first_model(state, params, period, axis)
-        return updates, state._replace(count=count)
+        # XLA copies the parameters unless all reads precede the caller's overwriting.
+        updates, common = barrier((updates, state.common))
+        return updates, state._replace(count=count, common=common)
 
     update = joining_leaves(update_fn, axis_name)
     return checked("send_less", first_state, update, like="common", weighted=True)
@@ -159,8 +162,9 @@ def _adopt(
         own = wide(box.take(params[box.leaf]))
         step = wide(box.take(leaves[box.leaf][-1]))
         update = common.astype(own.dtype) - own + kept_share(num_workers) * step
-        new = common, momentum, update
-        leaves[box.leaf] = tuple(map(box.put, leaves[box.leaf], new))
+        # XLA would copy a leaf that one kernel both reads and overwrites.
+        old, update = barrier((leaves[box.leaf], update))
+        leaves[box.leaf] = tuple(map(box.put, old, (common, momentum, update)))
     return leaves
 
 
