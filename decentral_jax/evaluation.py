@@ -23,7 +23,7 @@ from decentral_jax._core.states import (
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.equal_leaves import mean_of_different
 from decentral_jax._exchange.explicit import keeps_splits
-from decentral_jax._exchange.model_axes import counted_once, model_axes, summed_over
+from decentral_jax._exchange.model_axes import counted_once, model_axes, model_sum
 from decentral_jax.mixing import average
 
 __all__ = ["consensus_distance", "eval_params"]
@@ -279,5 +279,5 @@ def consensus_distance(
     deviations = jax.tree.leaves(jax.tree.map(deviation, params, mean))
     axes = model_axes(deviations)
     terms = (jnp.sum(jnp.square(x)) for x in counted_once(deviations, axes))
-    total = summed_over(sum(terms, jnp.zeros([], dtype)), axes)
+    total = model_sum(sum(terms, jnp.zeros([], dtype)), axes)
     return safe_sqrt(WorkerAxis.bind(axis_name).mean(total))

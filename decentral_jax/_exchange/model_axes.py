@@ -30,7 +30,7 @@ def counted_once(tree: PyTree, axes: Axes) -> PyTree:
     return varying_along(jax.tree.map(scaled, tree), axes)
 
 
-def summed_over(x: jax.Array, axes: Axes) -> jax.Array:
+def model_sum(x: jax.Array, axes: Axes) -> jax.Array:
     """Returns the sum over the devices along some model axes."""
     return lax.psum(varying_along(x, axes), tuple(sorted(axes))) if axes else x
 

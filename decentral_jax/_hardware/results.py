@@ -28,6 +28,7 @@ def families(n: int) -> Iterator[Family]:
     yield "all-reduce", one_axis, lambda: algorithms.all_reduce_sgd(rate)
     yield "gossip", one_axis, lambda: algorithms.d_psgd(rate, ring)
     yield "gradient tracking", one_axis, lambda: algorithms.dsgt(rate, ring)
+    yield "DeTAG", one_axis, lambda: algorithms.detag(rate, ring, rounds=2)
     yield (
         "compressed gossip",
         one_axis,

@@ -52,8 +52,8 @@ def report(workers: Workers) -> list[str]:
     batch = workers.shard(np.broadcast_to(rows, (workers.num_workers, *rows.shape)))
     copies, shared = workers.replicate(model), jax.device_put(model, workers.replicated)
 
-    def on_workers(fn: Callable[..., Any]) -> Callable[[], Any]:
-        run = workers.spmd(fn)
+    def on_workers(fn: Callable[..., Any], **options: Any) -> Callable[[], Any]:
+        run = workers.spmd(fn, **options)
         return lambda: run(copies, batch)
 
     plain = jax.jit(_step(optax.sgd(RATE)), out_shardings=workers.replicated)
@@ -76,6 +76,15 @@ def report(workers: Workers) -> list[str]:
     verdict = "yes" if hidden >= 0.5 else "no"
     if exchange < 0.1 * alone:
         verdict = "the exchange is too short to tell"
+    if workers.compiler_options:
+        gossip = _step(algorithms.d_psgd(RATE, ring))
+        ours, theirs = _seconds(
+            on_workers(gossip), on_workers(gossip, compiler_options={})
+        )
+        lines.append(
+            f"with our options for XLA, a step with gossip takes {ours / theirs:.2f} "
+            "times as long as with compiler_options={}"
+        )
     return [
         *lines,
         f"overlap: {verdict} (computing {1e3 * alone:.1f} ms, gossip "

@@ -25,6 +25,7 @@ from decentral_jax.planning._families import (
     usual,
 )
 from decentral_jax.planning._network import Network
+from decentral_jax.planning._overlap import hidden_share
 from decentral_jax.planning._ratios import EXPLANATION, call_of, measured_families
 from decentral_jax.planning._to_loss import Race, TimeToLoss
 from decentral_jax.traffic import CommunicationCosts, costs_on
@@ -81,7 +82,7 @@ class PlannedStep:
         `dj.planning.measure` on several workers. For your own `algorithms`, it never
         does.
       seconds: Seconds per step: computation plus `exchange`. Only for "streaming
-        DiLoCo" on a TPU does the plan assume that the two overlap.
+        DiLoCo" on a GPU or TPU does the plan assume that the two overlap.
       state: Bytes of optimizer state per worker, with plain SGD if the plan got no
         optimizer.
       call: Python code that constructs the algorithm around the name `optimizer`. If
@@ -340,9 +341,8 @@ def _advised(
     def predicted(family: Family, period: int) -> PlannedStep:
         call = family.call.format(period=period)
         tx = construct(call, 0.1 if optimizer is None else optimizer)
-        # On GPUs, the scheduler that overlaps collectives is off by default.
-        overlap = compute * (family.overlaps and jax.default_backend() == "tpu")
-        found = step(family.name, tx, compressed * family.compressions, overlap)
+        hidden = hidden_share(is_flat=False) if family.overlaps else 0.0
+        found = step(family.name, tx, compressed * family.compressions, hidden)
         state = jax.tree.leaves(jax.eval_shape(tx.init, params))
         size = sum(x.size * x.dtype.itemsize for x in state)
         return dataclasses.replace(found, state=size, call=call, loss=family.loss)
@@ -461,7 +461,8 @@ def _in_fragments(
     with contextlib.suppress(*REFUSALS):
         if turns := flat_turns(params, ratio, race.num_steps):
             name = f"send_less in fragments, ratio {ratio}"
-            seconds = step(name, construct(call(None), 0.1), overlap=compute).seconds
+            tx = construct(call(None), 0.1)
+            seconds = step(name, tx, hidden=hidden_share(is_flat=True)).seconds
             # The worth is the same at all ratios up to 200, given the exchanges.
             job = race.send_less(name, seconds, 200, turns[0])
             if rows := race.with_flat_rule([job]):
@@ -504,12 +505,12 @@ def _step(
     name: str,
     tx: optax.GradientTransformation,
     compression: float = 0.0,
-    overlap: float = 0.0,
+    hidden: float = 0.0,
 ) -> PlannedStep:
     """Predicts a step of `tx`; the first arguments are those of `plan`.
 
-    Each exchange takes `compression` more seconds, and overlaps with the computation
-    for `overlap` seconds.
+    Each exchange takes `compression` more seconds. At most the share `hidden` of it
+    overlaps with the computation.
     """
     costs = _costs(tx, params, steps, network.num_workers)
     times = np.array(
@@ -519,7 +520,7 @@ def _step(
             for cost in _as_measured(costs, tx, params, steps, network)
         ]
     )
-    seconds = float(compute + np.maximum(times - overlap, 0).mean())
+    seconds = float(compute + (times - np.minimum(hidden * times, compute)).mean())
     return PlannedStep(name, costs.bytes_per_step, float(times.mean()), seconds)
 
 

@@ -22,7 +22,7 @@ from decentral_jax._core.states import received_params
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.explicit import for_any_axes
 from decentral_jax._exchange.inner import for_squared_norm, sum_over_parts
-from decentral_jax._exchange.model_axes import counted_once, summed_over
+from decentral_jax._exchange.model_axes import counted_once, model_sum
 from decentral_jax._exchange.packing import stacked
 from decentral_jax.transforms._checked import check_exchange, states_in
 from decentral_jax.transforms._def import (
@@ -111,7 +111,7 @@ def measure_agreement(
         axis = WorkerAxis.bind(axis_name)
         axes = axis.model_axes(updates, state.agreement)
         norms = jnp.stack([_squared_norm(x, dtype) for x in counted_once(trees, axes)])
-        norms = summed_over(sum_over_parts(norms), axes)
+        norms = model_sum(sum_over_parts(norms), axes)
         if worker_share is None:
             change, residual = axis.mean_of_few(norms[:2])
             scaled_change = change

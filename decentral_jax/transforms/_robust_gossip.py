@@ -22,7 +22,7 @@ from decentral_jax._core.states import covered
 from decentral_jax._exchange.axis import AxisName
 from decentral_jax._exchange.gossip import bind, gossip_round, mix_decoded
 from decentral_jax._exchange.inner import check_may_join
-from decentral_jax._exchange.model_axes import counted_once, model_axes, summed_over
+from decentral_jax._exchange.model_axes import counted_once, model_axes, model_sum
 from decentral_jax._exchange.plans import partial_permutations
 from decentral_jax.topology import AnyTopology, Topology, check_topology
 from decentral_jax.transforms._checked import checked
@@ -94,7 +94,7 @@ def clipped(difference: PyTree, radius: float | jax.Array) -> PyTree:
         return difference
     dtype = widest(leaves)
     squares = jnp.stack([jnp.square(x).sum().astype(dtype) for x in leaves])
-    norm = safe_sqrt(summed_over(squares.sum(), axes))
+    norm = safe_sqrt(model_sum(squares.sum(), axes))
     # If any entry is not finite, neither is the norm.
     limit = fitted(radius, norm)
     scale = limit / jnp.maximum(norm, limit)

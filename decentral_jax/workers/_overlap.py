@@ -16,7 +16,8 @@ from jax.stages import Compiled, Wrapped
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._programs.overlap import CutStep
 
-# Options of XLA for a step with such messages, by platform.
+# Options of XLA for a step with such messages, by platform. For an H100, XLA turns this
+# scheduler on by itself.
 OVERLAP_OPTIONS = {
     "gpu": {"xla_gpu_enable_latency_hiding_scheduler": True},
     "tpu": {"xla_tpu_enable_async_all_to_all": True},

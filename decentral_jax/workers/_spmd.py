@@ -23,6 +23,7 @@ from decentral_jax._programs.overlap import CutStep, has_marks
 from decentral_jax.processes._agreement import agree
 from decentral_jax.processes._watch import calls
 from decentral_jax.workers._arguments import Arguments
+from decentral_jax.workers._compiler_options import known
 from decentral_jax.workers._in_place import InPlace
 from decentral_jax.workers._objects import Call, Objects, unflattened
 from decentral_jax.workers._overlap import OVERLAP_OPTIONS, ThreePrograms
@@ -249,7 +250,7 @@ class Spmd(Generic[P, R]):
         platform = self._layout.mesh.devices.flat[0].platform
         if platform != "cpu":
             options, *others = program.setting
-            options = OVERLAP_OPTIONS.get(platform, {}) | dict(options)
+            options = known(OVERLAP_OPTIONS, self._layout.mesh) | dict(options)
             return self._compiled(tuple(options.items()), *others)
         # XLA runs programs of several local devices one after the other.
         if self._layout.inner or len(self._layout.mesh.local_devices) > 1:

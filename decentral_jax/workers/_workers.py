@@ -19,6 +19,7 @@ from decentral_jax._exchange.inner import Specs, check_inner
 from decentral_jax.processes._agreement import check_initialized
 from decentral_jax.topology import AnyTopology, check_topology
 from decentral_jax.workers._arguments import Arguments, reads_nothing
+from decentral_jax.workers._compiler_options import for_every_step
 from decentral_jax.workers._copies import (
     check_ties,
     copies_of,
@@ -37,10 +38,6 @@ from decentral_jax.workers._one_model import one_model
 from decentral_jax.workers._placement import device_groups
 from decentral_jax.workers._spmd import P, R, Spmd
 from decentral_jax.workers._starts import remember_copies
-
-# Options of XLA by platform. On TPU, at most five permutes are under way by default,
-# and a sixth one waits for them.
-OPTIONS = {"tpu": {"xla_max_concurrent_async_collective_permutes": 64}}
 
 
 class Workers:
@@ -226,11 +223,11 @@ class Workers:
     def compiler_options(self) -> dict[str, Any]:
         """A dictionary of the XLA options that `Workers.spmd` uses by default.
 
-        On TPU, its one option raises XLA's limit on the number of simultaneous messages
-        between workers. On other platforms, it is empty. :doc:`/reference/steps` has
-        further options, which overlap an all-reduce with the backward pass.
+        On GPUs and TPUs, they let many messages travel beside the gradient. It is empty
+        on CPUs, and on GPUs with inner axes, and has no option that this version of XLA
+        lacks. See :doc:`/reference/accelerators`.
         """
-        return dict(OPTIONS.get(self.mesh.devices.flat[0].platform, {}))
+        return for_every_step(self.mesh, bool(self.inner))
 
     @property
     def local(self) -> np.ndarray:

@@ -10,6 +10,7 @@ import pytest
 import decentral_jax as dj
 from decentral_jax.__main__ import main
 from decentral_jax._hardware import results, speed
+from decentral_jax.workers._compiler_options import MANY_MESSAGES
 
 
 def test_wrong_results_and_errors_are_reported(monkeypatch, capsys):
@@ -50,6 +51,12 @@ def test_the_verdict_says_what_was_compared(
     assert ("are right" in out) == (" ok " in out) == ("NOTHING" not in verdict)
 
 
+def test_our_options_are_timed_beside_those_of_xla(monkeypatch):
+    monkeypatch.setattr(speed, "REPEATS", 1)
+    monkeypatch.setitem(MANY_MESSAGES, "cpu", {"xla_cpu_enable_fast_min_max": False})
+    assert "as with compiler_options={}" in speed.report(dj.Workers(2))[1]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("processes", "mark"), [(1, "  ran"), (2, " ok ")])
 def test_the_whole_check_passes(processes, mark):
@@ -57,5 +64,5 @@ def test_the_whole_check_passes(processes, mark):
     words = [sys.executable, *launch, "-m", "decentral_jax", "check"]
     done = subprocess.run(words, capture_output=True, text=True, timeout=200)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.count(mark) == 12
+    assert done.stdout.count(mark) == 13
     assert done.stdout.count("as in plain JAX") == done.stdout.count("overlap: ") == 1

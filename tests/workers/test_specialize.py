@@ -10,6 +10,7 @@ from jax import lax
 import decentral_jax as dj
 from decentral_jax.testing import STEPS, flatten, unflatten
 from decentral_jax.workers import _specialize
+from decentral_jax.workers._compiler_options import MANY_MESSAGES
 from tests.support.layouts import compilations, named
 from tests.support.registry import ALGORITHMS
 from tests.support.trajectories import expected, problem, schedule, trajectory
@@ -373,6 +374,15 @@ def test_inside_other_transformations():
     assert cost.is_exact
     assert cost.bytes_sent == 0
     assert dj.communication_cost(step, step(state)[0]).bytes_sent > 0
+
+
+def test_default_options_that_xla_lacks_are_left_out(monkeypatch):
+    known = {"xla_cpu_enable_fast_min_max": False}
+    monkeypatch.setitem(MANY_MESSAGES, "cpu", known | {"xla_dropped": 1})
+    workers = dj.Workers(8)
+    with jax.set_mesh(workers.mesh):
+        assert workers.compiler_options == known
+    assert workers.spmd(dj.average)(jnp.arange(8.0)).tolist() == [3.5] * 8
 
 
 def test_compiler_options():

@@ -1,0 +1,159 @@
+"""Bounds what XLA makes of our steps for eight H100s. `.ci/run` has the compiler."""
+
+import jax
+import jax.numpy as jnp
+import optax
+import pytest
+from jax.experimental.compilation_cache import compilation_cache
+
+import decentral_jax as dj
+from benchmarks.compiled import gpu
+from benchmarks.compiled.algorithms import algorithms, papers
+from benchmarks.compiled.programs import programs, size_of
+from decentral_jax.planning._overlap import hidden_share
+from decentral_jax.workers import _compiler_options
+from decentral_jax.workers._overlap import OVERLAP_OPTIONS
+from tests.support.registry import ALGORITHMS
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("standard_promotion"),
+    pytest.mark.skipif(
+        not gpu.has_compiler(), reason='pip install -e ".[gpu-compiler]"'
+    ),
+]
+WIDTH = 512
+LAYER = jax.ShapeDtypeStruct((WIDTH, WIDTH), jnp.float32)
+
+
+@pytest.fixture(autouse=True)
+def without_cache():
+    """JAX cannot load a program for devices that are not there."""
+    jax.config.update("jax_enable_compilation_cache", False)
+    compilation_cache.reset_cache()
+    yield
+    jax.config.update("jax_enable_compilation_cache", True)
+    compilation_cache.reset_cache()
+
+
+def on_gpus(shape=None, **options):
+    return dj.Workers(shape, gpu.devices("h100:8x1"), **options)
+
+
+def loss(params, tokens):
+    x = tokens.reshape(-1, WIDTH).astype(jnp.float32)
+    for weights in params:
+        x = jnp.tanh(x @ weights)
+    return x.var()
+
+
+def whole_step(algorithm, params, batch, loss=loss):
+    setting = algorithm.make(), params, loss, on_gpus(algorithm.shape), batch
+    return next(
+        programs(*setting, specialize=False, microbatches=algorithm.microbatches)
+    )
+
+
+def one_of_each_constructor():
+    names = {}
+    for name, algorithm in ALGORITHMS.items():
+        names.setdefault((algorithm.build, algorithm.arguments.get("streaming")), name)
+    return list(names.values())
+
+
+# Whole copies of the model in a step. Most pass a tree through a conditional.
+COPIES = {"demo": 8, "scaffold": 3, "send_less_flat": 1}
+COPIES |= dict.fromkeys(["cser", "sparta", "k_gt", "ringleader"], 2)
+COPIES |= dict.fromkeys(["dsgt", "detag", "beer", "mll_sgd", "hl_sgd", "mtgc"], 1)
+
+
+@pytest.mark.parametrize("name", one_of_each_constructor())
+def test_the_registry_sends_what_we_count(name):
+    tx, workers = ALGORITHMS[name].make(0.1), on_gpus(ALGORITHMS[name].shape)
+    params = [LAYER] * 2
+    (program,) = programs(tx, params, loss, workers, 1, specialize=False)
+    least, most = (program.kernels(choose).work() for choose in (min, max))
+    costs = dj.communication_costs(tx, params, axis_sizes=workers.sizes)
+    assert most.sent == pytest.approx(max(x.bytes_sent for x in costs), rel=1e-3)
+    assert most.collectives <= max(x.count for x in costs)
+    assert most.waits <= (2 if len(costs) > 1 else 0)
+    copies = max(least.copied, most.copied) / size_of(params)
+    if jax.__version_info__ >= (0, 12):
+        assert copies < COPIES.get(name, 0) + 0.5
+
+
+# At most: collectives, kernels, models read and written, copies, and waits.
+BOUNDS = {
+    "all-reduce": (1, 26, 13, 0.2, 0),
+    "D-PSGD, ring": (2, 30, 13, 0.2, 0),
+    "DeTAG, 4 rounds": (2, 40, 32, 1.2, 0),
+    "DEF-A": (1, 56, 20, 0.2, 0),
+    "D-GraB": (2, 82, 27, 0.2, 0),
+    "APAM": (1, 34, 17, 0.2, 0),
+    "MLL-SGD": (4, 45, 22, 0.2, 2),
+    "send_less": (3, 195, 45, 0.7, 0),
+}
+if jax.__version_info__ < (0, 12):  # It copies more.
+    BOUNDS["D-PSGD, ring"] = 2, 34, 15, 1.2, 0
+    BOUNDS["DEF-A"] = 1, 64, 23, 1.2, 0
+    BOUNDS["send_less"] = 3, 200, 66, 3.7, 0
+
+
+@pytest.mark.parametrize("name", papers(8))
+def test_a_whole_step_stays_within_its_bounds(name):
+    params = [LAYER] * 4  # Seven fragments cut through these leaves.
+    work = whole_step(papers(8)[name], params, 2).kernels().work()
+    in_models = work.touched / size_of(params), work.copied / size_of(params)
+    found = work.collectives, work.kernels, *in_models, work.waits
+    assert all(x <= bound for x, bound in zip(found, BOUNDS[name], strict=True)), found
+
+
+def test_gossip_travels_beside_the_gradient():
+    step = whole_step(papers(8)["D-PSGD, ring"], [LAYER] * 4, 2**16)
+    assert step.kernels().overlap() < 1.1
+
+
+@pytest.mark.parametrize("name", ["send_less", "Streaming DiLoCo, period 16"])
+def test_the_planner_counts_the_overlap_of_the_programs(name, monkeypatch):
+    tx = (algorithms(8) | papers(8))[name].make()
+    is_periodic = name != "send_less"
+    steps = programs(tx, [LAYER] * 4, loss, on_gpus(), 2**18, specialize=is_periodic)
+    hidden = 2 - max(step.kernels().overlap() for step in steps)
+    monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
+    assert hidden_share(not is_periodic) < hidden + 0.1
+    # An older XLA hides messages in this model, but hardly any in a transformer.
+    if _compiler_options.starts_early():
+        assert hidden_share(not is_periodic) > hidden - 0.1
+
+
+def test_specialized_steps_do_not_stop_the_host():
+    tx = dj.local_sgd(optax.sgd(0.1), period=4)
+    works = [x.kernels().work() for x in programs(tx, [LAYER], loss, on_gpus(), 1)]
+    assert [(x.collectives, x.waits) for x in works] == [(0, 0)] * 3 + [(1, 0)]
+
+
+def test_a_convolutional_model_compiles():
+    def convolved(kernels, tokens):
+        x = tokens.reshape(-1, 16, 8, 8).astype(jnp.float32)
+        for kernel in kernels:
+            x = jnp.tanh(jax.lax.conv(x, kernel, (1, 1), "SAME"))
+        return x.var()
+
+    kernels = [jax.ShapeDtypeStruct((16, 16, 3, 3), jnp.float32)] * 2
+    assert "cudnn" in whole_step(papers(8)["DEF-A"], kernels, 8, convolved).text
+
+
+def test_an_option_that_xla_has_dropped_does_no_harm(monkeypatch):
+    usual = on_gpus().compiler_options
+    assert usual
+    assert _compiler_options.known(OVERLAP_OPTIONS, on_gpus().mesh)
+    monkeypatch.setitem(_compiler_options.MANY_MESSAGES["gpu"], "xla_gpu_dropped", 1)
+    assert on_gpus().compiler_options == usual
+    assert whole_step(papers(8)["all-reduce"], [LAYER], 1).kernels().work().sent
+
+
+def test_the_users_flags_and_split_models_keep_their_schedule(monkeypatch):
+    assert not on_gpus(4, inner={"fsdp": 2}).compiler_options
+    limit, *others = on_gpus().compiler_options
+    monkeypatch.setenv("XLA_FLAGS", f"--{limit}=2")
+    assert list(on_gpus().compiler_options) == others
