@@ -31,6 +31,7 @@ from experiments.runs import (
     published,
     quality,
     quick,
+    reproduce,
     sizes,
     spectral_gap,
     successors,
@@ -46,6 +47,7 @@ from experiments.training import provenance
 COMMANDS: dict[str, tuple[type, Callable[..., Any]]] = {
     "papers": (papers.Papers, papers.run),  # first, so that new users find it
     "quick": (quick.Quick, quick.run),
+    "reproduce": (reproduce.Reproduce, reproduce.run),
     "algorithms": (compare.Algorithms, compare.list_algorithms),
     "apam": (apam.Apam, apam.run),
     "async-diloco": (async_diloco.AsyncDiLoCo, async_diloco.run),
@@ -163,7 +165,7 @@ def _continuation(options: Any) -> str:
             words = [*words, "--out", str(options.out)]
         if not options.resume:
             words = [*words, "--resume"]
-    elif not isinstance(options, tables.Tables):
+    elif not isinstance(options, tables.Tables | reproduce.Reproduce):
         return ""
     return f" To continue, run:\n{PROGRAM} {shlex.join(words)}"
 

@@ -1,7 +1,7 @@
 """Loads image data sets from local files, and partitions them among workers.
 
 This module does not download anything. The digits are part of scikit-learn; MNIST and
-CIFAR-10 are read from the files that their authors publish. All images are float32,
+CIFAR are read from the files that their authors publish. All images are float32,
 shape `[N, H, W, C]`, and are divided by the largest possible pixel value, so that they
 lie in [0, 1]. They are not standardized: all data sets follow the same rule, and
 logistic regression sees the same inputs as in the papers. Labels are int32, shape
@@ -13,6 +13,7 @@ import io
 import math
 import numbers
 import pickle
+import re
 import struct
 import tarfile
 from collections.abc import Mapping
@@ -41,12 +42,30 @@ _MNIST_FILES = (
     "t10k-images-idx3-ubyte",
     "t10k-labels-idx1-ubyte",
 )
-_CIFAR10_TRAIN = tuple(f"data_batch_{i}" for i in range(1, 6))
-_CIFAR10_TEST = "test_batch"
-_CIFAR10_BATCHES = (*_CIFAR10_TRAIN, _CIFAR10_TEST)
-_CIFAR10_FOLDER = "cifar-10-batches-py"
-_CIFAR10_ARCHIVE = "cifar-10-python.tar"  # or .tar.gz
-_CIFAR10_ARRAYS = ("x_train", "y_train", "x_test", "y_test")
+_CIFAR_ARRAYS = ("x_train", "y_train", "x_test", "y_test")
+_CIFAR_PAGE = "https://www.cs.toronto.edu/~kriz/cifar.html"
+
+
+class _Cifar(NamedTuple):
+    """The names in an official archive."""
+
+    classes: int
+    folder: str
+    batches: tuple[str, ...]  # the last one has the test images
+    labels: bytes
+
+    @property
+    def archive(self) -> str:
+        return f"cifar-{self.classes}-python.tar"  # or .tar.gz
+
+
+_FIVE_BATCHES = tuple(f"data_batch_{i}" for i in range(1, 6))
+_CIFARS = {
+    "cifar10": _Cifar(
+        10, "cifar-10-batches-py", (*_FIVE_BATCHES, "test_batch"), b"labels"
+    ),
+    "cifar100": _Cifar(100, "cifar-100-python", ("train", "test"), b"fine_labels"),
+}
 
 
 class Dataset(NamedTuple):
@@ -95,7 +114,19 @@ def load(name: str, data_dir: str | Path | None = None) -> Dataset:
             f"data_dir='{folder}' is not an existing folder: create it, put the "
             f"{name} files into it, or pass the folder that holds them."
         )
-    return _load_mnist(folder) if name == "mnist" else _load_cifar10(folder)
+    return _load_mnist(folder) if name == "mnist" else load_cifar(name, folder)
+
+
+def load_cifar(name: str, data_dir: Path | None) -> Dataset:
+    """Loads "cifar10" or "cifar100" as `load` does. Errors say where to get it."""
+    cifar = _CIFARS[name]
+    try:
+        if data_dir is None:
+            raise UsageError("data_dir=None: pass the folder with the images.")
+        return _load_cifar(data_dir, name, cifar)
+    except UsageError as error:
+        error.args = (f"{error} You can get {cifar.archive}.gz from {_CIFAR_PAGE}",)
+        raise
 
 
 def load_digits() -> Dataset:
@@ -191,14 +222,16 @@ def _dataset(
     test: tuple[Any, Any],
     image_shape: tuple[int, ...],
     source: Path,
+    classes: int = 10,
 ) -> Dataset:
-    """Checks raw images and labels of ten classes, and scales the images.
+    """Checks raw images and labels, and scales the images.
 
     Args:
       train: Training images, uint8 `[N, *image_shape]`, and labels, `[N]` or `[N, 1]`.
       test: Test images and labels in the same format.
       image_shape: Shape of an image, (H, W, C).
       source: File or folder that error messages name.
+      classes: Number of classes.
 
     Raises:
       UsageError: If an array has a wrong shape, dtype, or value.
@@ -218,16 +251,16 @@ def _dataset(
                 "expected one label per image and at least one image: put images and "
                 "labels of the same data set there."
             )
-        if labels.dtype.kind not in "iu" or labels.min() < 0 or labels.max() > 9:
+        if labels.dtype.kind not in "iu" or labels.min() < 0 or labels.max() >= classes:
             raise UsageError(
                 f"{source}: {part} labels (dtype {labels.dtype}) must be integers "
-                "from 0 to 9: fetch or convert the file again."
+                f"from 0 to {classes - 1}: fetch or convert the file again."
             )
         arrays += [
             np.divide(images, np.float32(255)),
             labels.reshape(-1).astype(np.int32),
         ]
-    return Dataset(*arrays, num_classes=10)
+    return Dataset(*arrays, num_classes=classes)
 
 
 def _load_mnist(data_dir: Path) -> Dataset:
@@ -266,56 +299,60 @@ def _decode_idx(path: Path, content: bytes, ndim: int) -> np.ndarray:
     return np.frombuffer(content, np.uint8, offset=header).reshape(shape)
 
 
-def _load_cifar10(data_dir: Path) -> Dataset:
+def _load_cifar(data_dir: Path, name: str, cifar: _Cifar) -> Dataset:
     # In each folder, prefer an npz file to the batches, and the batches to the archive.
-    for folder in folders(data_dir, "cifar10"):
-        archives = [p for p in sorted(folder.glob("cifar10*.npz")) if p.is_file()]
+    for folder in folders(data_dir, name):
+        archives = [p for p in sorted(folder.glob(f"{name}*.npz")) if p.is_file()]
+        # The pattern for CIFAR-10 also matches a file of CIFAR-100.
+        archives = [p for p in archives if not re.match(rf"{name}0\D", p.name)]
         if len(archives) > 1:
             raise UsageError(
-                f"data_dir='{data_dir}' holds several CIFAR-10 files, "
+                f"data_dir='{data_dir}' holds several CIFAR-{cifar.classes} files, "
                 f"{', '.join(p.name for p in archives)}: keep one of them there."
             )
         if archives:
-            return _read_cifar10_npz(archives[0])
-        for batches in (folder, folder / _CIFAR10_FOLDER):
-            present = [n for n in _CIFAR10_BATCHES if (batches / n).is_file()]
+            return _read_cifar_npz(archives[0], cifar)
+        for batches in (folder, folder / cifar.folder):
+            present = [n for n in cifar.batches if (batches / n).is_file()]
             if present:
                 contents = {n: content_of(batches / n) for n in present}
-                return _decode_cifar10(contents, batches)
-        archive = find_file(folder, _CIFAR10_ARCHIVE)
+                return _decode_cifar(contents, batches, cifar)
+        archive = find_file(folder, cifar.archive)
         if archive is not None:
-            return _decode_cifar10(_read_cifar10_tar(archive), archive)
+            return _decode_cifar(_read_cifar_tar(archive, cifar), archive, cifar)
     raise MissingFileError(
-        f"data_dir='{data_dir}' holds no CIFAR-10: put cifar10*.npz (arrays "
-        f"{', '.join(_CIFAR10_ARRAYS)}), the folder {_CIFAR10_FOLDER}, or "
-        f"{_CIFAR10_ARCHIVE}.gz there."
+        f"data_dir='{data_dir}' holds no CIFAR-{cifar.classes}: put {name}*.npz "
+        f"(arrays {', '.join(_CIFAR_ARRAYS)}), the folder {cifar.folder}, or "
+        f"{cifar.archive}.gz there."
     )
 
 
-def _read_cifar10_npz(path: Path) -> Dataset:
+def _read_cifar_npz(path: Path, cifar: _Cifar) -> Dataset:
     with readable(path):
         content = content_of(path)
         if content.startswith(np.lib.format.MAGIC_PREFIX):
             raise TypeError("a single array, not an npz archive")
         with open_npz(io.BytesIO(content), MAX_DATA_BYTES) as archive:
-            arrays = {n: archive[n] for n in _CIFAR10_ARRAYS if n in archive.files}
-    missing = [name for name in _CIFAR10_ARRAYS if name not in arrays]
+            arrays = {n: archive[n] for n in _CIFAR_ARRAYS if n in archive.files}
+    missing = [name for name in _CIFAR_ARRAYS if name not in arrays]
     if missing:
         raise UsageError(
-            f"{path} lacks the arrays {missing}: store all of {_CIFAR10_ARRAYS} in it."
+            f"{path} lacks the arrays {missing}: store all of {_CIFAR_ARRAYS} in it."
         )
-    x_train, y_train, x_test, y_test = (arrays[name] for name in _CIFAR10_ARRAYS)
-    return _dataset((x_train, y_train), (x_test, y_test), (32, 32, 3), path)
+    x_train, y_train, x_test, y_test = (arrays[name] for name in _CIFAR_ARRAYS)
+    return _dataset(
+        (x_train, y_train), (x_test, y_test), (32, 32, 3), path, cifar.classes
+    )
 
 
-def _read_cifar10_tar(path: Path) -> dict[str, bytes]:
+def _read_cifar_tar(path: Path, cifar: _Cifar) -> dict[str, bytes]:
     """Returns a dictionary from batch file names in the archive to their contents."""
     contents = {}
     file = io.BytesIO(content_of(path))
     with readable(path), tarfile.open(fileobj=file, mode="r:") as archive:
         for member in archive:
             name = PurePosixPath(member.name).name
-            file = archive.extractfile(member) if name in _CIFAR10_BATCHES else None
+            file = archive.extractfile(member) if name in cifar.batches else None
             if file is not None:
                 # A sparse member may be larger than the archive.
                 check_size(member.size, MAX_DATA_BYTES)
@@ -323,21 +360,23 @@ def _read_cifar10_tar(path: Path) -> dict[str, bytes]:
     return contents
 
 
-def _decode_cifar10(contents: Mapping[str, bytes], source: Path) -> Dataset:
+def _decode_cifar(
+    contents: Mapping[str, bytes], source: Path, cifar: _Cifar
+) -> Dataset:
     """Decodes the official batches: pickled dictionaries of uint8 rows and labels."""
-    missing = [name for name in _CIFAR10_BATCHES if name not in contents]
+    missing = [name for name in cifar.batches if name not in contents]
     if missing:
         raise MissingFileError(
-            f"CIFAR-10 files {missing} are missing in {source}: put all of "
-            f"{', '.join(_CIFAR10_BATCHES)} there."
+            f"CIFAR-{cifar.classes} files {missing} are missing in {source}: put all "
+            f"of {', '.join(cifar.batches)} there."
         )
     parts = []
-    for names in (_CIFAR10_TRAIN, (_CIFAR10_TEST,)):
+    for names in (cifar.batches[:-1], cifar.batches[-1:]):
         images, labels = [], []
         for name in names:
             with readable(f"{name} in {source}"):
                 batch = _BatchUnpickler(contents[name]).load()
-                rows, batch_labels = batch[b"data"], batch[b"labels"]
+                rows, batch_labels = batch[b"data"], batch[cifar.labels]
                 # Each row has 1,024 red, 1,024 green, and 1,024 blue values.
                 images.append(rows.reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1))
                 labels.append(np.asarray(batch_labels))
@@ -346,7 +385,7 @@ def _decode_cifar10(contents: Mapping[str, bytes], source: Path) -> Dataset:
                         f"{len(images[-1])} images but {len(labels[-1])} labels"
                     )
         parts.append((np.concatenate(images), np.concatenate(labels)))
-    return _dataset(parts[0], parts[1], (32, 32, 3), source)
+    return _dataset(parts[0], parts[1], (32, 32, 3), source, cifar.classes)
 
 
 class _BatchUnpickler(pickle.Unpickler):

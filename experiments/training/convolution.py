@@ -79,24 +79,30 @@ class PooledConv(nn.Module):
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[in, height, width, batch]` to `[features, height', width', batch]`."""
         check_floating(x)
-        *image, batch = x.shape
         shape = self.size, self.size, len(x), self.features
         kernel = self.param("kernel", self.kernel_init, shape, jnp.float32)
         bias = self.param("bias", nn.initializers.zeros, shape[-1:], jnp.float32)
-        # One patch, a pixel larger than the kernel, serves the four outputs of a block.
-        pixels = np.arange(math.prod(image)).reshape(image)
-        windows = sliding_window_view(pixels, (len(x), self.size + 1, self.size + 1))
-        places = windows[0, ::2, ::2].transpose(3, 4, 2, 0, 1)
-        rows = jax.lax.optimization_barrier(x.reshape(-1, batch))
-        patches = rows.at[places.ravel()].get(mode="promise_in_bounds")
-        shifted = [
-            jnp.pad(kernel.astype(x.dtype), ((i, 1 - i), (j, 1 - j), (0, 0), (0, 0)))
-            for i, j in np.ndindex(2, 2)
-        ]
-        matrix = jnp.stack(shifted, 3).reshape(-1, 4 * self.features)
-        a, b, c, d = jnp.split(matrix.T @ patches.reshape(len(matrix), -1), 4)
-        y = _larger(_larger(a, b), _larger(c, d)) + bias.astype(x.dtype)[:, None]
-        return y.reshape(self.features, *places.shape[-2:], batch)
+        return pooled_convolution(x, kernel, bias)
+
+
+def pooled_convolution(x: jax.Array, kernel: jax.Array, bias: jax.Array) -> jax.Array:
+    """Computes `PooledConv` with a kernel `[size, size, in, features]`."""
+    *image, batch = x.shape
+    size, *_, features = kernel.shape
+    # One patch, a pixel larger than the kernel, serves the four outputs of a block.
+    pixels = np.arange(math.prod(image)).reshape(image)
+    windows = sliding_window_view(pixels, (len(x), size + 1, size + 1))
+    places = windows[0, ::2, ::2].transpose(3, 4, 2, 0, 1)
+    rows = jax.lax.optimization_barrier(x.reshape(-1, batch))
+    patches = rows.at[places.ravel()].get(mode="promise_in_bounds")
+    shifted = [
+        jnp.pad(kernel.astype(x.dtype), ((i, 1 - i), (j, 1 - j), (0, 0), (0, 0)))
+        for i, j in np.ndindex(2, 2)
+    ]
+    matrix = jnp.stack(shifted, 3).reshape(-1, 4 * features)
+    a, b, c, d = jnp.split(matrix.T @ patches.reshape(len(matrix), -1), 4)
+    y = _larger(_larger(a, b), _larger(c, d)) + bias.astype(x.dtype)[:, None]
+    return y.reshape(features, *places.shape[-2:], batch)
 
 
 def _larger(a: jax.Array, b: jax.Array) -> jax.Array:

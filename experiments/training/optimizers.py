@@ -38,9 +38,11 @@ def muon(
     )
 
 
-def momentum_sgd(rate: optax.Schedule) -> optax.GradientTransformation:
+def momentum_sgd(
+    rate: optax.ScalarOrSchedule, decay: float = 5e-4
+) -> optax.GradientTransformation:
     """Constructs SGD with momentum and weight decay, for a convolutional network."""
-    return optax.chain(optax.add_decayed_weights(5e-4), optax.sgd(rate, momentum=0.9))
+    return optax.chain(optax.add_decayed_weights(decay), optax.sgd(rate, momentum=0.9))
 
 
 def _clipped(optimizer: optax.GradientTransformation) -> optax.GradientTransformation:

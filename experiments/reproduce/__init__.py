@@ -1,0 +1,1 @@
+"""The main experiments of the five papers. To copy the program, begin at `train.py`."""

@@ -1,0 +1,1 @@
+"""The settings of each paper: one function that returns its `Experiment`."""

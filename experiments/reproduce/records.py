@@ -1,0 +1,46 @@
+"""The file of a finished run, whose name tells all settings apart."""
+
+import hashlib
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+from experiments.errors import UsageError
+from experiments.limits import read_result
+from experiments.reproduce.experiment import Run
+
+
+def settings_of(run: Run, **further: Any) -> dict[str, Any]:
+    """Returns what options can change of a run."""
+    shared = "title", "workers", "batch_size", "steps", "width"
+    return {
+        **{name: getattr(run.experiment, name) for name in shared},
+        **{"method": run.name, "rate": run.rate, "seed": run.seed},
+        **further,
+    }
+
+
+def name_of(settings: dict[str, Any]) -> str:
+    """Returns a name such as "d-rr_0.001_seed0_5d41402a"."""
+    method = "-".join(re.findall(r"[a-z0-9]+", settings["method"].lower()))
+    digest = hashlib.sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
+    return f"{method}_{settings['rate']:g}_seed{settings['seed']}_{digest[:8]}"
+
+
+def write_json(path: Path, value: Any) -> None:
+    """Writes a file that a kill leaves whole, or as it was."""
+    unfinished = path.with_suffix(".unfinished")
+    unfinished.write_text(json.dumps(value) + "\n", encoding="utf-8")
+    unfinished.replace(path)
+
+
+def read_curve(path: Path) -> list[dict[str, float]]:
+    """Returns the evaluations of a finished run."""
+    try:
+        return json.loads(read_result(path))["curve"]
+    except (ValueError, KeyError, TypeError) as error:
+        raise UsageError(
+            f"{path} is damaged ({error}): delete it. The run then continues from its "
+            "last checkpoint."
+        ) from error

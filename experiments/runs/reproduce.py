@@ -1,0 +1,56 @@
+"""The options of `python -m experiments reproduce`."""
+
+import dataclasses
+from pathlib import Path
+from typing import Any, Literal
+
+import tyro
+
+
+@dataclasses.dataclass
+class Reproduce:
+    """Repeats a paper's own experiment on CIFAR, by default at its published size.
+
+    The same command continues after an interruption. Under a launcher or on a cluster,
+    the processes divide the workers.
+    """
+
+    paper: tyro.conf.Positional[Literal["detag", "def", "d-grab", "apam", "mll-sgd"]]
+    data_dir: Path | None = None
+    """Folder with cifar-10-python.tar.gz, or cifar-100-python.tar.gz."""
+    out: Path = Path("results/reproduce")
+    """Folder that all processes see. Runs in it are reused: after an edit of the code,
+    choose a new one."""
+    methods: tuple[str, ...] = ()
+    """Names of the methods; by default, all."""
+    seeds: int = 1
+    """Number of runs of each method and learning rate."""
+    rate_factors: tuple[float, ...] = (1.0,)
+    """Multiples of each published learning rate, of which the best is shown."""
+    rates: tuple[float, ...] = ()
+    """One learning rate for each method, in place of the published one."""
+    steps: int | None = None
+    """Length of a run. The schedule of the learning rate shrinks with it."""
+    width: float = 1.0
+    """Factor for the sizes of the model's hidden layers, such as 0.125."""
+    batch_size: int | None = None
+    """Images per step, of all workers together."""
+    workers: int | None = None
+    """Number of workers; mll-sgd always has 100."""
+    evaluations: int = 20
+    """Number of evaluations in a run, each with a checkpoint."""
+    figure: Literal[2, 3] | None = None
+    """For detag: 2 is LeNet on CIFAR-10, the default, and 3 ResNet-20 on CIFAR-100."""
+    shuffled: Literal[0, 25, 50, 100] | None = None
+    """For detag's Figure 2: percentage of the sorted data that is shuffled; 0."""
+    kappa: Literal["1", "0.1", "0.05", "0.01"] | None = None
+    """For detag's Figure 3: how fast the ring mixes; 0.01."""
+    clock: bool = False
+    """For apam: run the workers as threads, and measure the seconds."""
+
+
+def run(options: Reproduce) -> Any:
+    """Runs the command. Other commands need not wait for the import of nnx."""
+    from experiments.reproduce import command
+
+    return command.run(options)
