@@ -51,9 +51,9 @@ from experiments.support import command
 from experiments.support.tables import print_table
 
 
-def main(doc: str | None = __doc__, **defaults: str) -> None:
+def main(**defaults: str) -> None:
     """Runs the benchmark and prints one row per algorithm."""
-    parser = command.parser(doc)
+    parser = command.parser(__doc__)
     parser.add_argument(
         "--slice", default="h100:8x1", help="h100:MACHINESxGPUS, or such as v5e:16x16"
     )

@@ -3,10 +3,14 @@
 Needs libtpu (the extra `tpu`), but no TPU.
 """
 
-from functools import partial
-
-from benchmarks.compiled.__main__ import main
+from benchmarks.compiled import __main__ as compiled
 from experiments.support import command
 
+
+def main() -> None:
+    """Runs the benchmark."""
+    compiled.main(slice="v5e:2x4", model="42M")
+
+
 if __name__ == "__main__":
-    command.run(partial(main, __doc__, slice="v5e:2x4", model="42M"))
+    command.run(main)

@@ -43,7 +43,7 @@ def run(options: Reproduce) -> figure.Results:
     runs = runs_of(options, experiment, data)
     is_first = jax.process_index() == 0
     console = Console(quiet=not is_first, highlight=False, markup=False)
-    folder = options.out / options.paper
+    folder = options.out / str(options.paper)
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -86,6 +86,8 @@ def run(options: Reproduce) -> figure.Results:
 
 def experiment_of(options: Reproduce) -> Experiment:
     """Checks the options, and applies them to the paper's settings."""
+    if options.paper is None:
+        raise UsageError("name a paper: detag, def, d-grab, apam, or mll-sgd.")
     sizes = "steps", "width", "batch_size"
     for name in *sizes, "seeds", "workers", "evaluations", "rates", "rate_factors":
         value = getattr(options, name)

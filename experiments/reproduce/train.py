@@ -47,6 +47,12 @@ def train_step(model: nnx.Module, optimizer: nnx.Optimizer, batch: Batch) -> Non
     optimizer.update(model, grads)
 
 
+def own_keys(model: nnx.Module, axes: tuple[str, ...]) -> None:
+    """Lets each worker draw its own dropout."""
+    index, keys = dj.worker_index(axes), nnx.state(model, nnx.RngKey)
+    nnx.update(model, jax.tree.map(lambda key: jax.random.fold_in(key, index), keys))
+
+
 def new_model(run: Run, classes: int) -> nnx.Sequential:
     """Returns the initial model, which is the same for all methods with one seed."""
     return run.experiment.model(classes, run.experiment.width, nnx.Rngs(run.seed))
@@ -64,6 +70,9 @@ def train(
     model = new_model(run, data.num_classes)
     optimizer = nnx.Optimizer(model, run.method.make(run), wrt=nnx.Param)
     model, optimizer = workers.replicate((model, optimizer))
+    workers.spmd(own_keys, in_place=True, static_argnames="axes")(
+        model, tuple(workers.sizes)
+    )
     step = workers.spmd(train_step, in_place=True, donate_argnums=(0, 1))
     done, curve = 0, []
     with Checkpoints(folder, workers, keep=1) as checkpoints:

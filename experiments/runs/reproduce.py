@@ -15,7 +15,10 @@ class Reproduce:
     the processes divide the workers.
     """
 
-    paper: tyro.conf.Positional[Literal["detag", "def", "d-grab", "apam", "mll-sgd"]]
+    paper: tyro.conf.Positional[
+        Literal["detag", "def", "d-grab", "apam", "mll-sgd"] | None
+    ] = None
+    """The paper whose experiment to run."""
     data_dir: Path | None = None
     """Folder with cifar-10-python.tar.gz, or cifar-100-python.tar.gz."""
     out: Path = Path("results/reproduce")

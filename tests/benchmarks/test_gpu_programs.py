@@ -16,7 +16,6 @@ from decentral_jax.workers._overlap import OVERLAP_OPTIONS
 from tests.support.registry import ALGORITHMS
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.usefixtures("standard_promotion"),
     pytest.mark.skipif(
         not gpu.has_compiler(), reason='pip install -e ".[gpu-compiler]"'

@@ -1,6 +1,7 @@
 """DEF and DEF-A, with the settings of the authors' scripts for CIFAR-10."""
 
 import functools
+from typing import Any
 
 import optax
 
@@ -17,15 +18,16 @@ def experiment(workers: int = 8) -> Experiment:
     def sgd(run: Run) -> optax.GradientTransformation:
         return momentum_sgd(run.decaying_rate(0.5, 0.75))
 
-    def detached(variant: str, run: Run) -> optax.GradientTransformation:
+    def detached(variant: Any, detach: float, run: Run) -> optax.GradientTransformation:
         return dj.detached_sgd(
-            sgd(run), block, variant=variant, detach=0.3, seed=run.seed
+            sgd(run), block, variant=variant, detach=detach, seed=run.seed
         )
 
     def cser(run: Run) -> optax.GradientTransformation:
-        # The authors send nothing of the updates; this is one entry of each leaf.
-        least = dj.compression.random_block(1e9)
-        return dj.cser(sgd(run), least, reset_compressor=block, period=1, seed=run.seed)
+        nothing = dj.compression.nothing()  # The authors send only in resets.
+        return dj.cser(
+            sgd(run), nothing, reset_compressor=block, period=1, seed=run.seed
+        )
 
     return Experiment(
         title="DEF: VGG-16 on CIFAR-10, ratio 64",
@@ -36,14 +38,15 @@ def experiment(workers: int = 8) -> Experiment:
                 lambda run: dj.ef_sgd(sgd(run), block, seed=run.seed), 0.01
             ),
             "CSER": Method(cser, 0.05),
-            "DEF": Method(functools.partial(detached, "DEF"), 0.05),
-            "DEF-A": Method(functools.partial(detached, "DEF-A"), 0.05),
+            "SAEF": Method(functools.partial(detached, "DEF-A", 1.0), 0.05),
+            "DEF": Method(functools.partial(detached, "DEF", 0.3), 0.05),
+            "DEF-A": Method(functools.partial(detached, "DEF-A", 0.3), 0.05),
         },
         workers={"workers": workers},
         batch_size=16 * workers,
         steps=steps_of(200, 16 * workers),
         guesses=[
-            "We have no published values, and lack the baselines SAEF and PEF.",
+            "We have no published values.",
             "Each worker keeps one part of the data.",
         ],
         augments=True,

@@ -1,0 +1,264 @@
+"""The program behind `python -m experiments reproduce`, on generated images."""
+
+import dataclasses
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+
+import jax
+import numpy as np
+import pytest
+from flax import nnx
+
+import decentral_jax as dj
+from experiments import commands
+from experiments.data.images import Dataset, load_cifar
+from experiments.reproduce import batches, command, figure, layers, train
+from experiments.reproduce.experiment import Run
+
+pytestmark = pytest.mark.usefixtures("standard_promotion")
+SMALL = "--workers 2 --batch-size 8 --width 0.5 --steps 30 --evaluations 3 --rates 5e-3"
+
+
+def generated(count):
+    """Returns noisy images, whose label is their brightest color."""
+    rng = np.random.default_rng(0)
+    labels = rng.integers(3, size=count, dtype=np.int32)
+    noise = rng.integers(128, size=(count, 32, 32, 3))
+    return np.uint8(noise + 120 * np.eye(3)[labels, None, None]), labels
+
+
+@pytest.fixture
+def data_dir(tmp_path):
+    x, y = generated(64)
+    arrays = {"x_train": x[:32], "y_train": y[:32], "x_test": x[32:], "y_test": y[32:]}
+    np.savez(tmp_path / "cifar10.npz", **arrays)
+    return tmp_path
+
+
+def arguments(data_dir, out, words):
+    places = "--data-dir", str(data_dir), "--out", str(data_dir / out)
+    return ["reproduce", *words.split(), *places]
+
+
+def curve_in(folder):
+    (path,) = folder.glob("*/*.json")
+    return json.loads(path.read_text())["curve"]
+
+
+def experiment_of(words):
+    return command.experiment_of(commands.parse(["reproduce", *words.split()]))
+
+
+@pytest.mark.parametrize("words", ["d-grab --methods D-GraB", "detag --methods DSGT"])
+def test_it_learns_and_resumes_to_the_same_curve(run, data_dir, words, monkeypatch):
+    """The checkpoint is in the middle of an epoch, with an order or with mirrors."""
+    words = f"{words} {SMALL}"
+    whole = run(*arguments(data_dir, "whole", words))
+    assert curve_in(whole)[-1]["train loss"] < 1.5
+    assert "published loss" in next(whole.glob("*/table.md")).read_text("utf-8")
+    assert next(whole.glob("*/figure.png")).stat().st_size > 10_000
+    steps = []
+
+    def stop_once(step):
+        steps.append(step)
+        if len(steps) == 13:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(command, "_with_time_left", lambda *_: stop_once)
+    with pytest.raises(SystemExit):
+        run(*arguments(data_dir, "parts", words))
+    for _ in range(2):
+        assert curve_in(run(*arguments(data_dir, "parts", words))) == curve_in(whole)
+    assert steps == [*range(1, 14), *range(11, 31)]
+
+
+@pytest.mark.parametrize("shape", [(3, 1, 1), (3, 2, 1), (3, 1, 0), (7, 2, 3), None])
+def test_the_layers_for_cpus_equal_those_for_accelerators(shape, monkeypatch):
+    rng = np.random.default_rng(0)
+    x = rng.standard_normal((2, 8, 8, 3), np.float32)
+    layer = layers.ConvPool(2, 4, rngs=nnx.Rngs(0))
+    if shape:
+        size, *stride_and_padding = shape
+        kernel = rng.standard_normal((size, size, 2, 4), np.float32)
+
+        def layer(x):
+            return layers.convolve(x, kernel, *stride_and_padding)
+
+    on_cpus = jax.jit(lambda: layer(x))()
+    monkeypatch.setattr(layers, "on_cpu", lambda: False)
+    np.testing.assert_allclose(on_cpus, layer(x), atol=1e-4)
+
+
+def test_each_worker_has_its_own_dropout_and_statistics(tmp_path, monkeypatch):
+    def model(classes, width, rngs):
+        stack = nnx.Dropout(0.5, rngs=rngs), nnx.BatchNorm(3, rngs=rngs)
+        return nnx.Sequential(*stack, lambda x: x.mean((1, 2)))
+
+    def count_means(means, data):
+        return {"train loss": len(np.unique(means, axis=0))}
+
+    monkeypatch.setattr(dj.Workers, "model", lambda *x: x[-1].layers[1].mean[...])
+    monkeypatch.setattr(train, "evaluate", count_means)
+    experiment = experiment_of("mll-sgd --steps 1 --batch-size 100")
+    one = Run(dataclasses.replace(experiment, model=model), "Local SGD", 0.1, 0, 400)
+    x, y = np.ones((400, 32, 32, 3), np.float32), np.zeros(400, np.int32)
+    (last,) = train.train(one, Dataset(x, y, x, y, 3), tmp_path, [1], lambda _: None)
+    assert last["train loss"] > 90
+
+
+def test_cifar100_is_not_taken_for_cifar10(data_dir):
+    arrays = dict(np.load(data_dir / "cifar10.npz")) | {"y_train": np.arange(68, 100)}
+    np.savez(data_dir / "cifar100.npz", **arrays)
+    assert load_cifar("cifar10", data_dir).y_train.max() == 2
+    assert load_cifar("cifar100", data_dir).y_train.max() == 99
+
+
+def test_augmentation_draws_all_shifts_and_mirrors():
+    image = np.zeros((32, 32, 3), np.float32)
+    image[10, 5, 0] = 1
+    found = batches.augmented(np.stack([image] * 2000), np.random.default_rng(0))
+    places = {tuple(x[1:]) for x in np.argwhere(found == 1)}
+    columns = *range(1, 10), *range(22, 31)
+    assert places == {(row, column, 0) for row in range(6, 15) for column in columns}
+
+
+def test_the_table_has_the_best_rate_that_does_not_diverge():
+    def seeds(*losses):
+        return [[{"train loss": loss}] for loss in losses]
+
+    by_rate = {0.4: seeds(0.1, np.nan), 0.2: seeds(1, 2), 0.1: seeds(3, 3)}
+    results = {"D2": by_rate, "D-PSGD": {0.1: seeds(np.nan)}}
+    assert figure.table(experiment_of("detag"), results, "").rows == [
+        ["D2", "0.2", "1.500 ± 0.707", "1.76"],
+        ["D-PSGD", "0.1", "diverges", "diverges"],
+    ]
+
+
+def test_bad_options_and_data_get_a_remedy(fails, data_dir):
+    for words, message in {
+        "": "name a paper",
+        "def --kappa 0.1": "--kappa does not apply",
+        "def --clock": "only for apam",
+        "def --width nan": "--width must be positive",
+        "def --methods def-a": "Did you mean 'DEF-A'",
+        "def --rates 0.1": "one number for each",
+        "d-grab --workers 5": "multiple of 5 as --batch-size",
+        "mll-sgd": "or the whole data set",
+        "detag --figure 3": "get cifar-100-python.tar.gz from https",
+    }.items():
+        fails(message, *arguments(data_dir, "out", words))
+    fails("no --data-dir.*https", "reproduce", "def")
+    (data_dir / "cifar10.npz").write_bytes(b"PK")
+    fails("is broken.*https", *arguments(data_dir, "out", "def"))
+
+
+# The usual networks of these names have as many, but for biases before normalization.
+PARAMETERS = {
+    "d-grab": 62_006,
+    "detag": 62_006,
+    "detag --figure 3": 278_324,
+    "def": 15_249_354,
+    "apam": 1_681_268,
+    "mll-sgd": 11_181_642,
+}
+
+
+def published_run(words, name, examples):
+    experiment = dataclasses.replace(experiment_of(words), steps=2)
+    return Run(experiment, name, experiment.methods[name].rate, 0, examples)
+
+
+def lowered_step(one, classes):
+    def start():
+        model = train.new_model(one, classes)
+        return model, nnx.Optimizer(model, one.method.make(one), wrt=nnx.Param)
+
+    def of_all(shape, dtype):
+        shape = *workers.shape, *shape
+        return jax.ShapeDtypeStruct(shape, dtype, sharding=workers.sharding)
+
+    workers = train.workers_of(one)
+    state = jax.tree.map(lambda x: of_all(x.shape, x.dtype), nnx.eval_shape(start))
+    shape = (one.own_batch_size,)
+    if one.method.gradients:
+        shape = one.gradients, one.own_batch_size // one.gradients
+    batch = of_all((*shape, 32, 32, 3), "float32"), of_all(shape, "int32")
+    return workers.spmd(train.train_step, (0, 1), in_place=True).lower(*state, batch)
+
+
+@pytest.mark.parametrize("words", PARAMETERS)
+def test_the_models_have_their_published_sizes(words):
+    experiment = experiment_of(words)
+    classes = int(experiment.dataset.removeprefix("cifar"))
+    model = nnx.eval_shape(lambda: experiment.model(classes, 1.0, nnx.Rngs(0)))
+    leaves = jax.tree.leaves(nnx.state(model, nnx.Param))
+    assert sum(x.size for x in leaves) == PARAMETERS[words]
+
+
+@pytest.mark.parametrize("words", [*PARAMETERS, "d-grab --workers 64"])
+def test_every_method_fits_the_step(words):
+    def linear(classes, width, rngs):
+        return nnx.Sequential(lambda x: x.mean((1, 2)), nnx.Linear(3, 10, rngs=rngs))
+
+    experiment = dataclasses.replace(experiment_of(words), model=linear)
+    for name in experiment.methods:
+        text = lowered_step(Run(experiment, name, 0.1, 0, 50_000), 10).as_text()
+        assert "all_reduce" in text or "collective_permute" in text
+
+
+@pytest.mark.parametrize(
+    ("words", "name"),
+    [
+        ("d-grab", "D-GraB"),
+        ("detag", "DeTAG"),
+        pytest.param("detag --figure 3", "DeTAG", marks=pytest.mark.sweep),
+        pytest.param("def", "DEF-A", marks=pytest.mark.sweep),
+        pytest.param("apam", "APAM", marks=pytest.mark.sweep),
+    ],
+)
+def test_two_steps_at_the_published_size(words, name, tmp_path, monkeypatch):
+    x, y = generated(512)
+    x, classes = np.float32(x / 255), 100 if "3" in words else 10
+    few, evaluate = Dataset(x[:8], y[:8], x[:8], y[:8], classes), train.evaluate
+    monkeypatch.setattr(train, "evaluate", lambda model, _: evaluate(model, few))
+    one, data = published_run(words, name, 512), Dataset(x, y, x, y, classes)
+    assert train.workers_of(one).num_devices >= 5
+    (last,) = train.train(one, data, tmp_path, [2], lambda step: None)
+    assert last["step"] == 2
+    assert 0 < last["train loss"] < 4 * np.log(classes)
+
+
+def test_a_hundred_resnets_compile_from_shapes():
+    one = published_run("mll-sgd", "MLL-SGD, q = 4", 50_000)
+    memory = lowered_step(one, 10).compile().memory_analysis()
+    assert memory.output_size_in_bytes == pytest.approx(20 * 4 * 11.2e6, rel=0.01)
+
+
+def test_apam_learns_by_the_clock(run, data_dir):
+    words = f"apam --clock --methods APAM {SMALL} --width 0.05 --evaluations 2"
+    first, last = curve_in(run(*arguments(data_dir, "out", words)))
+    assert last["seconds"] > first["seconds"] > 0
+    assert last["train loss"] < first["train loss"]
+
+
+def test_two_processes_continue_a_killed_run(run, data_dir, repository_on_path):
+    words = f"d-grab --methods D-GraB {SMALL} --evaluations 15"
+    program = "-m", "experiments", *arguments(data_dir, "killed", words)
+    env = os.environ | {"JAX_NUMPY_DTYPE_PROMOTION": "standard"}
+    with subprocess.Popen([sys.executable, *program], env=env) as first:
+        for _ in range(30_000):
+            saved = data_dir.glob("killed/*/checkpoints/*/*")
+            if first.poll() is not None or any(x.name.isdigit() for x in saved):
+                break
+            time.sleep(0.01)
+        first.kill()
+    assert first.returncode == -signal.SIGKILL
+    assert not list(data_dir.glob("killed/*/*.json"))
+    launch = sys.executable, "-m", "decentral_jax.launch", "--processes", "2"
+    subprocess.run([*launch, *program], env=env, check=True, timeout=600)
+    whole = curve_in(run(*arguments(data_dir, "whole", words)))
+    assert curve_in(data_dir / "killed") == [pytest.approx(x, 1e-3) for x in whole]
