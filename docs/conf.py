@@ -162,6 +162,16 @@ def link_names(app, doctree):
         link += node
 
 
+def link_notes(app, name, source):
+    """Offers Markdown files outside the manual as files, since they are no pages."""
+
+    def link(match):
+        target = ((DOCS / name).parent / match[1]).resolve()
+        return match[0] if target.is_relative_to(DOCS) else f"](path:{match[1]})"
+
+    source[0] = re.sub(r"\]\((\.\./[\w./]+\.md)\)", link, source[0])
+
+
 def link_images(app, doctree):
     """Makes Sphinx link images to their files, so that small print can be enlarged."""
     for node in doctree.findall(nodes.image):
@@ -220,6 +230,7 @@ def setup(app):
     app.connect("autodoc-process-docstring", fields.list_fields, priority=400)
     app.connect("autodoc-skip-member", fields.skip_field)
     app.connect("autodoc-process-signature", name_types)
+    app.connect("source-read", link_notes)
     app.connect("doctree-read", link_names)
     app.connect("doctree-read", link_images)
     app.connect("doctree-read", join_deviations)

@@ -51,7 +51,7 @@ class Peer:
     behind copies a neighbor's model and step. If the environment variable
     `DECENTRAL_JAX_KEY` holds a secret key, the peer encrypts its messages, and answers
     only peers with the same key. :doc:`/peers` has a whole program, and
-    :doc:`/reference/peers` has the rules for waiting, addresses, and restarts, and the
+    the package's `peers/README.md` has the rules for waiting and restarts, and the
     equations with `compressor` and `outer`.
 
     Args:
@@ -305,7 +305,7 @@ class Peer:
         each neighbor that is not in `Peer.ignored`, until that neighbor calls `finish`
         too or disconnects. All finite models count equally, and are neither compressed
         nor clipped. Peers that stay connected get the same result, bit for bit. If the
-        mean lacks a model, a warning is logged. :doc:`/reference/peers` says what
+        mean lacks a model, a warning is logged. `peers/README.md` says what
         failures during this call can change.
         """
         self._check_open()
@@ -361,7 +361,7 @@ class Peer:
 
         Args:
           timeout: Maximum number of seconds to wait. With None, the peer gives up only
-            on neighbors that stay silent; see :doc:`/reference/peers`.
+            on neighbors that stay silent; see `peers/README.md`.
         """
         with self._transport.protocol() as protocol:
             protocol.ignored = frozenset(self.ignored)
@@ -560,7 +560,7 @@ class Pending:
 
         The method waits until the neighbors' models are as recent as `staleness`
         requires, and leaves out those that are still missing when the wait ends.
-        :doc:`/reference/peers` has the exact limits. Calling it again returns the same
+        `peers/README.md` has the exact limits. Calling it again returns the same
         result.
 
         Args:

@@ -202,7 +202,7 @@ def error_feedback(
     References:
       Karimireddy et al., "Error Feedback Fixes SignSGD and other Gradient Compression
       Schemes", ICML 2019, Algorithm 2; Xu & Huang, "Detached Error Feedback for
-      Distributed SGD with Random Sparsification", ICML 2022, Algorithm 1.
+      Distributed SGD with Random Sparsification", ICML 2022.
 
     Example:
       >>> import decentral_jax as dj, optax
@@ -465,7 +465,7 @@ def def_sgd(
       axis_name: Name of the worker axis.
 
     References:
-      Xu & Huang, "Detached Error Feedback", ICML 2022, Algorithm 1,
+      Xu & Huang, "Detached Error Feedback", ICML 2022,
       https://arxiv.org/abs/2004.05298.
 
     Example:

@@ -23,16 +23,11 @@ from benchmarks.support.group import ENVIRONMENT
 from decentral_jax import launch
 from experiments import commands as cli
 from experiments.settings import RunOptions
-from tests.support.pages import own_text
+from tests.support.pages import ALL_PAGES, own_text
 
 ROOT = Path(__file__).parents[2]
 # All pages except the changelog, which tells the past.
-PAGES = {
-    str(path.relative_to(ROOT)): own_text(path)
-    for pattern in ("*.md", ".github/**/*.md", "docs/**/*.md")
-    for path in sorted(ROOT.glob(pattern))
-    if "_build" not in path.parts and path.name != "CHANGELOG.md"
-}
+PAGES = {page: own_text(page) for page in ALL_PAGES if page != "CHANGELOG.md"}
 SHELLS = {"bash", "console", "sh", "shell"}
 FENCE = re.compile(r"^( *)```+\{?([\w-]*)[^\n]*\n(.*?)^\1```", re.M | re.S)
 # What a command starts with, outside of shell blocks. Names alone are no commands.

@@ -13,15 +13,10 @@ import pytest
 
 import decentral_jax as dj
 from decentral_jax.__main__ import main
+from tests.support.pages import ALL_PAGES as PAGES
 from tests.support.pages import manual, marked
 
 ROOT = Path(__file__).parents[2]
-PAGES = sorted(
-    page.relative_to(ROOT)
-    for pattern in ("*.md", ".github/**/*.md", "docs/**/*.md")
-    for page in ROOT.glob(pattern)
-    if "_build" not in page.parts
-)
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 MODULES = (
     *(dj, dj.topology, dj.compression, dj.traces, dj.engine, dj.checkpoints),

@@ -19,6 +19,7 @@ from experiments import catalog, commands, errors
 from experiments.runs.compare import Compare
 from experiments.support import command
 from experiments.training import models
+from tests.support.pages import manual
 
 ROOT = Path(__file__).parents[2]
 
@@ -205,10 +206,7 @@ def test_lists_the_benchmarks(monkeypatch, capsys):
     monkeypatch.delitem(sys.modules, "benchmarks.__main__", raising=False)
     runpy.run_module("benchmarks", run_name="__main__")
     listed = re.findall(r"^python -m (\S+)\n    \S", capsys.readouterr().out, re.M)
-    measurements = "".join(
-        page.read_text("utf-8") for page in ROOT.glob("docs/**/*.md")
-    )
-    shown = re.findall(r"python -m (benchmarks\.[\w.]+)", measurements)
+    shown = re.findall(r"python -m (benchmarks\.[\w.]+)", manual())
     assert set(shown) == set(listed)
 
 

@@ -99,7 +99,7 @@ def test_each_worker_has_its_own_dropout_and_statistics(tmp_path, monkeypatch):
         return nnx.Sequential(*stack, lambda x: x.mean((1, 2)))
 
     def count_means(means, data):
-        return {"train loss": len(np.unique(means, axis=0))}
+        return {"train loss": len(np.unique(means.reshape(-1, 3), axis=0))}
 
     monkeypatch.setattr(dj.Workers, "model", lambda *x: x[-1].layers[1].mean[...])
     monkeypatch.setattr(train, "evaluate", count_means)

@@ -1,4 +1,4 @@
-"""docs/reference/translations.md, against other programs' rules in NumPy."""
+"""docs/coming_from.md, against other programs' rules in NumPy."""
 
 import functools
 
@@ -104,7 +104,7 @@ def test_dampening_is_a_smaller_rate_after_the_first_step():
 
 
 def gradient_plus_momentum(decay):
-    """The direction of PowerSGD's program, as in docs/reference/translations.md."""
+    """The direction of PowerSGD's program, as in docs/coming_from.md."""
     momentum = optax.trace(decay)
 
     def update(gradients, state, params=None):

@@ -7,12 +7,25 @@ from experiments.pages import rows_of
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
-# The README and all pages of the manual, from the root of the repository.
+# The README, the manual, and the notes beside code and data.
 PAGES = ["README.md"] + [
     str(page.relative_to(ROOT))
     for page in sorted(DOCS.rglob("*.md"))
     if not page.relative_to(DOCS).parts[0].startswith("_")
 ]
+PAGES += [
+    str(page.relative_to(ROOT))
+    for folder in ("benchmarks", "decentral_jax", "experiments", "tests/sites")
+    for page in sorted((ROOT / folder).rglob("README.md"))
+]
+# With the pages that tell the past, and those for contributors.
+ALL_PAGES = sorted(
+    {*PAGES}
+    | {
+        str(x.relative_to(ROOT))
+        for x in (*ROOT.glob("*.md"), *ROOT.glob(".github/**/*.md"))
+    }
+)
 
 
 @functools.cache
