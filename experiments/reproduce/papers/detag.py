@@ -33,7 +33,7 @@ def lenet(shuffled: int = 0, workers: int = 8) -> Experiment:
 
     def warming_up(run: Run) -> optax.Schedule:
         end = run.experiment.steps // 15
-        return lambda step: jnp.where(step < end, 1e-5, run.rate)
+        return lambda step: jnp.where(jnp.less(step, end), 1e-5, run.rate)
 
     ring, eta = dj.topology.ring(workers).lazy(0.75), 0.0 if shuffled == 100 else 0.2
     return Experiment(
