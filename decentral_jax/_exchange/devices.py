@@ -22,7 +22,7 @@ from jax import lax
 from jax.sharding import PartitionSpec
 
 from decentral_jax._core.numbers import PyTree, widened
-from decentral_jax._core.varying import map_groups
+from decentral_jax._core.varying import barrier, map_groups
 from decentral_jax._exchange.plans import Edge
 
 # On TPU, XLA replaces an all-gather by an all-reduce, which sends twice the bytes, if
@@ -276,6 +276,14 @@ def _between_cpu_hosts() -> bool:
 def on_cpu() -> bool:
     """Returns whether the current mesh, or else the default backend, has CPUs."""
     return (_kind() or jax.default_backend()) == "cpu"
+
+
+def computed_before_use(tree: PyTree) -> PyTree:
+    """On GPUs, computes all arrays before any is used, so that XLA can overwrite them.
+
+    On CPUs, the same barrier costs temporary memory.
+    """
+    return tree if on_cpu() or on_tpu() else barrier(tree)
 
 
 def on_tpu() -> bool:

@@ -11,7 +11,7 @@ import numpy as np
 from jax import lax
 
 from decentral_jax._core.numbers import PyTree, widened
-from decentral_jax._core.varying import barrier
+from decentral_jax._exchange.devices import computed_before_use
 from decentral_jax._rules.block_rule import Blocks, message_bytes
 
 # A leaf with fewer blocks per fragment is joined with others before it is divided.
@@ -96,7 +96,7 @@ class Turns:
 
         def replace(fragment: Fragment) -> PyTree:
             # XLA would copy a leaf that is overwritten before all reads have ended.
-            olds, fragment = barrier(([*wholes.values()], fragment))
+            olds, fragment = computed_before_use(([*wholes.values()], fragment))
             old = dict(zip(wholes, olds, strict=True))
             results = list(leaves)
             for units, array in zip(self._groups, fragment, strict=True):

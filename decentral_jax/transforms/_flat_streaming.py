@@ -12,8 +12,8 @@ from jax import lax
 
 from decentral_jax._core.checks import check_weight
 from decentral_jax._core.numbers import advance, wide, widest
-from decentral_jax._core.varying import barrier
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
+from decentral_jax._exchange.devices import computed_before_use
 from decentral_jax._exchange.inner import sum_over_parts
 from decentral_jax._programs.overlap import beside_gradient
 from decentral_jax._rules import flat_rule as rule
@@ -106,7 +106,7 @@ def stream_flat_changes(
         state = state._replace(common=common, momentum=momentum, measured=measured)
         state = with_first_model(state, params, period, axis)
         # XLA copies the parameters unless all reads precede the caller's overwriting.
-        updates, common = barrier((updates, state.common))
+        updates, common = computed_before_use((updates, state.common))
         return updates, state._replace(count=count, common=common)
 
     update = joining_leaves(update_fn, axis_name)
@@ -163,7 +163,7 @@ def _adopt(
         step = wide(box.take(leaves[box.leaf][-1]))
         update = common.astype(own.dtype) - own + kept_share(num_workers) * step
         # XLA would copy a leaf that one kernel both reads and overwrites.
-        old, update = barrier((leaves[box.leaf], update))
+        old, update = computed_before_use((leaves[box.leaf], update))
         leaves[box.leaf] = tuple(map(box.put, old, (common, momentum, update)))
     return leaves
 
