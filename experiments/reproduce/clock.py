@@ -1,6 +1,5 @@
 """Trains by the clock: the workers are threads of `dj.engine`, each at its own pace."""
 
-import json
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,7 @@ import decentral_jax as dj
 from experiments.data.images import Dataset
 from experiments.reproduce.batches import Batch
 from experiments.reproduce.experiment import Run
-from experiments.reproduce.records import write_json
+from experiments.reproduce.records import read_curve, write_json
 from experiments.reproduce.train import Curve, evaluate, loss_fn, new_model
 
 
@@ -45,7 +44,7 @@ def train_by_the_clock(
     gradient = jax.value_and_grad(loss, has_aux=True)
     master = run.method.master(run.rate)
     so_far = folder / "curve.json"
-    curve = json.loads(so_far.read_text()) if so_far.exists() else []
+    curve = read_curve(so_far) if so_far.exists() else []
     for step in evaluations[len(curve) :]:
         try:
             result = dj.engine.run(
@@ -67,5 +66,5 @@ def train_by_the_clock(
             return [*curve, {"step": step, **diverged}]
         model = nnx.merge(graph, result.eval_params, result.model_state)
         curve.append({"step": step, "seconds": result.seconds, **evaluate(model, data)})
-        write_json(so_far, curve)
+        write_json(so_far, {"curve": curve})
     return curve

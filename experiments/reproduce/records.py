@@ -6,8 +6,9 @@ import re
 from pathlib import Path
 from typing import Any
 
+from decentral_jax._core import bounded_json
 from experiments.errors import UsageError
-from experiments.limits import read_result
+from experiments.limits import MAX_RECORD_BYTES
 from experiments.reproduce.experiment import Run
 
 
@@ -36,11 +37,10 @@ def write_json(path: Path, value: Any) -> None:
 
 
 def read_curve(path: Path) -> list[dict[str, float]]:
-    """Returns the evaluations of a finished run."""
+    """Returns the evaluations of a run."""
     try:
-        return json.loads(read_result(path))["curve"]
+        return bounded_json.load(path, MAX_RECORD_BYTES)["curve"]
     except (ValueError, KeyError, TypeError) as error:
         raise UsageError(
-            f"{path} is damaged ({error}): delete it. The run then continues from its "
-            "last checkpoint."
+            f"{path} is damaged ({error}): delete it, and the checkpoints of its run."
         ) from error
