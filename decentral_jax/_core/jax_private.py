@@ -41,6 +41,8 @@ def _makes_tracers() -> bool:
 inside_jit = (
     _find("extend.core", "unsafe_am_i_under_a_jit_DO_NOT_USE") or _makes_tracers
 )
+# Whether no transformation is tracing, not even `jax.grad` or `jax.vmap`.
+at_top_level = _find("_src.core", "trace_state_clean") or (lambda: not inside_jit())
 
 
 def bound_axis_names() -> list[object]:

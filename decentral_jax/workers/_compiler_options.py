@@ -11,8 +11,8 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 EARLY_START = "xla_gpu_experimental_collective_start_as_early_as_possible"
 # By default, a GPU has one collective under way, and a TPU five permutes. A GPU also
-# starts a collective only as early as a fast network needs; with JAX 0.10, always.
-# These options change only the schedule: a GPU runs its collectives on one stream.
+# starts a collective only as early as a fast network needs, and JAX 0.10 has no option
+# against that. Only the schedule changes: a GPU runs its collectives on one stream.
 MANY_MESSAGES = {
     "gpu": {
         "xla_gpu_experimental_parallel_collective_overlap_limit": 64,
@@ -25,7 +25,7 @@ MANY_MESSAGES = {
 def for_every_step(mesh: Mesh, has_inner_axes: bool) -> dict[str, Any]:
     """Returns the options that let many messages travel at once."""
     platform = mesh.devices.flat[0].platform
-    # There, they would also gather all layers of a split model at once.
+    # With these options, XLA could gather all layers of a split model at once.
     if platform == "gpu" and has_inner_axes:
         return {}
     flags = os.environ.get("XLA_FLAGS", "") if platform == "gpu" else ""

@@ -16,7 +16,7 @@ from jax.sharding import AxisType
 from jax.stages import Wrapped
 
 from decentral_jax._core.checks import warn_once
-from decentral_jax._core.jax_private import inside_jit
+from decentral_jax._core.jax_private import at_top_level, inside_jit
 from decentral_jax._core.nnx import first_tie, tie_in_modules, variables_of
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._programs.overlap import CutStep, has_marks
@@ -66,7 +66,7 @@ class Spmd(Generic[P, R]):
       hang. That call also finds messages that can overlap; see `_overlap`.
 
     Attributes that this class does not define are those of the jitted function. The
-    `options` of XLA do not apply inside another `jax.jit`, which does not allow them.
+    `options` of XLA do not apply under a transformation, where JAX may refuse them.
     """
 
     def __init__(
@@ -117,7 +117,7 @@ class Spmd(Generic[P, R]):
                 if self._chooses:
                     results = self._run(self._choose(*placed), *placed)
                 else:
-                    jitted = self._nested if inside_jit() else self._general
+                    jitted = self._general if at_top_level() else self._nested
                     self._compare_starts(jitted, *placed)
                     results = jitted(*placed[0], **placed[1])
         except TypeError:
@@ -189,7 +189,7 @@ class Spmd(Generic[P, R]):
             run, counters = self._specializer.choose(
                 types, own_leaves, shared_leaves, trace
             )
-        key = () if inside_jit() else self._options, shardings, run
+        key = self._options if at_top_level() else (), shardings, run
         jitted = self._compiled(*key)
         return _Program(jitted, counters, key, types, is_traced)
 

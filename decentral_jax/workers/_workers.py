@@ -223,9 +223,9 @@ class Workers:
     def compiler_options(self) -> dict[str, Any]:
         """A dictionary of the XLA options that `Workers.spmd` uses by default.
 
-        On GPUs and TPUs, they let many messages travel beside the gradient. It is empty
-        on CPUs, and on GPUs with inner axes, and has no option that this version of XLA
-        lacks. See :doc:`/reference/accelerators`.
+        On GPUs and TPUs, they let many messages travel beside the gradient. Those that
+        this version of XLA lacks are left out. There are none for CPUs, or for GPUs
+        with inner axes. See :doc:`/reference/accelerators`.
         """
         return for_every_step(self.mesh, bool(self.inner))
 
@@ -393,7 +393,7 @@ class Workers:
             effect if you call the returned function inside another `jax.jit`.
           compiler_options: XLA options, as in `jax.jit`. The default is
             `Workers.compiler_options`. The options have no effect if you call the
-            returned function inside another `jax.jit`.
+            returned function under a transformation, such as `jax.jit` or `jax.grad`.
 
         Returns:
           A jitted function that accepts positional and keyword arguments. Its arguments

@@ -214,7 +214,7 @@ def test_short_runs_exchange_often(num_steps):
 @pytest.mark.slow
 def test_tpus_hide_exchanges(monkeypatch):
     """Of 3.85 steps of exchange, two are hidden, because it has two halves."""
-    monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
+    monkeypatch.setattr(jax, "default_backend", lambda: "cpu")
     network, compute = planning.Network(1e8, 0.0, N), 2 * 7 / 8 * SIZE / 1e8 / 3.85
     found = planning.plan(PARAMS, network, compute=compute, num_steps=10_000)
     assert found.recommended != "streaming DiLoCo"

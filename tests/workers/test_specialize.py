@@ -385,6 +385,18 @@ def test_default_options_that_xla_lacks_are_left_out(monkeypatch):
     assert workers.spmd(dj.average)(jnp.arange(8.0)).tolist() == [3.5] * 8
 
 
+@pytest.mark.parametrize("specialize", [False, True])
+def test_a_step_with_options_has_derivatives(specialize):
+    """On GPUs and TPUs, every step has options."""
+    workers, x = dj.Workers(8), jnp.ones(8)
+    unknown = {"xla_no_such_option": True}
+    step = workers.spmd(jnp.square, specialize=specialize, compiler_options=unknown)
+    assert jax.grad(lambda x: step(x).sum())(x).tolist() == [2] * 8
+    assert jax.jit(jax.linearize(step, x)[1])(x).tolist() == [2] * 8
+    with jax.set_mesh(workers.mesh), pytest.raises(RuntimeError, match="no_such"):
+        step(x)
+
+
 def test_compiler_options():
     workers = workers_on(8)
     assert workers.compiler_options == {}
