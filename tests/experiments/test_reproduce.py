@@ -18,6 +18,8 @@ from experiments import commands
 from experiments.data.images import Dataset, load_cifar
 from experiments.reproduce import batches, command, figure, layers, train
 from experiments.reproduce.experiment import Run
+from tests.support.pages import marked
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 SMALL = "--workers 2 --batch-size 8 --width 0.5 --steps 30 --evaluations 3 --rates 5e-3"
@@ -136,6 +138,18 @@ def test_the_table_has_the_best_rate_that_does_not_diverge():
         ["D2", "0.2", "1.500 ± 0.707", "1.76"],
         ["D-PSGD", "0.1", "diverges", "diverges"],
     ]
+
+
+@pytest.mark.parametrize("paper", ["d-grab", "detag"])
+def test_the_pages_show_the_stored_runs(paper):
+    experiment, results = experiment_of(paper), {}
+    for path in (ROOT / "experiments/tables/reproduce" / paper).glob("*.json"):
+        record = json.loads(path.read_text())
+        if record["steps"] == experiment.steps:
+            by_rate = results.setdefault(record["method"], {})
+            by_rate.setdefault(record["rate"], []).append(record["curve"])
+    table = figure.table(experiment, results, "").markdown().split("\n\n")[1]
+    assert set(table.splitlines()) == set(marked(f"reproduce-{paper}").splitlines())
 
 
 def test_bad_options_and_data_get_a_remedy(fails, data_dir):
