@@ -12,7 +12,7 @@ algorithm:
 - the scratch memory beyond that of AdamW alone, in copies of the parameters;
 - the memory per chip, and the least possible: the parameters and the optimizer's state,
   evenly split over the chips of a worker. They exist before and after the step;
-- the bytes sent per worker, and the same from `dj.communication_costs`;
+- the bytes sent per worker, and for TPUs the same from `dj.communication_costs`;
 - the seconds to compile its programs, their number, and the size of the largest.
 
 With `--inner 4`, a worker has four chips, over which its arrays are split. The bytes

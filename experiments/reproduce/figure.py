@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 from matplotlib.figure import Figure
 
-from experiments import styles
+from experiments import report, styles
 from experiments.reproduce.experiment import Experiment
 from experiments.reproduce.train import Curve
 from experiments.text_table import Table
@@ -32,8 +32,8 @@ def table(experiment: Experiment, results: Results, method_note: str) -> Table:
     rows = []
     for name, by_rate in results.items():
         rate = best_rate(by_rate)
-        is_edge = len(by_rate) > 1 and rate in (min(by_rate), max(by_rate))
-        row = {"method": name, "learning rate": f"{rate:g}{'*' * is_edge}"}
+        rates = list(by_rate)
+        row = {"method": name, "learning rate": report.rate(rates, rates.index(rate))}
         finals = [curve[-1] for curve in by_rate[rate]]
         published = experiment.methods[name].published
         for key, decimals in DECIMALS.items():
