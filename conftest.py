@@ -47,6 +47,7 @@ sys.dont_write_bytecode = False
 
 import jax
 import pytest
+from jax._src import compiler
 
 # pytest would execute a module a second time if it were the first to import the package
 # and the package imports that module. Each of its classes would then exist twice.
@@ -135,3 +136,25 @@ def standard_promotion():
     """Enables standard dtype promotion, for parts of optax that mix dtypes."""
     with jax.numpy_dtype_promotion("standard"):
         yield
+
+
+@pytest.fixture
+def optimized(monkeypatch):
+    """Lets XLA optimize, for a test that computes longer than it compiles.
+
+    This also holds for the processes that the test starts.
+    """
+    usual_options = compiler.get_compile_options
+
+    def options(*args, **kwargs):
+        result = usual_options(*args, **kwargs)
+        debug = result.executable_build_options.debug_options
+        level = max(debug.xla_backend_optimization_level, 2)
+        debug.xla_backend_optimization_level = level
+        return result
+
+    # XLA reads its flags only once in a process.
+    monkeypatch.setattr(compiler, "get_compile_options", options)
+    flags = os.environ["XLA_FLAGS"]
+    flags = flags.replace("optimization_level=0", "optimization_level=2")
+    monkeypatch.setenv("XLA_FLAGS", flags)

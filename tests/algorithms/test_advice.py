@@ -14,7 +14,10 @@ from tests.support import digits
 from tests.support.pages import code_in, marked
 
 # The SAM and Sophia of optax mix dtypes.
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("standard_promotion")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("standard_promotion", "optimized"),
+]
 
 ASCENT = optax.chain(optax.contrib.normalize(), optax.sgd(0.05))
 
@@ -84,6 +87,7 @@ def loss_on_different_data(tx, seed):
     return digits.loss(digits.train(tx, steps=2000, own_classes=True, seed=seed))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", [0, 1])
 def test_one_bit_adam_on_different_data(seed):
     row = marked("one-bit-adam")
@@ -95,6 +99,7 @@ def test_one_bit_adam_on_different_data(seed):
     assert of_gradients < of_updates / 3
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", [0, 1])
 def test_a_lower_rate_beats_def_on_different_data(seed):
     row = marked("lower-rate-on-different-data")

@@ -84,6 +84,7 @@ def test_gpt2_saves_the_ratio(ratio, dtype, different_data, num_workers):
     assert ratio <= found <= 1.1 * ratio
 
 
+@pytest.mark.sample(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("different_data", [False, True])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
@@ -118,6 +119,7 @@ def test_workers_that_agree_take_the_optimizers_own_steps(different_data, period
     close(path[0, :, 0], -np.cumsum(scales * np.linspace(1.0, 0.1, 13)[:12]))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("different_data", [False, True])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
@@ -288,6 +290,7 @@ def test_with_inner_axes_other_norms_of_several_arrays_stay_refused(name):
         step.eval_shape(workers.replicate([np.ones(4, "f4")] * 2, specs=specs))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [4, 256], ids=["joined", "alone"])
 @pytest.mark.parametrize("different_data", [False, True])

@@ -524,6 +524,7 @@ def test_a_sum_of_float16_gradients_that_exceeds_the_range():
     np.testing.assert_allclose(total, 8 * x.astype(jnp.float32), rtol=1e-3)
 
 
+@pytest.mark.sample(len(CODECS))
 @pytest.mark.parametrize("layout", ["vmap", "shard_map"])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("codec", CODECS, ids=str)

@@ -82,7 +82,7 @@ def test_converges_on_a_quadratic(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(25)
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16])
 def test_dtypes_shapes_and_weak_types_are_kept(algorithm, dtype):
     """A step preserves the types of state and parameters, so it compiles once."""
@@ -443,7 +443,7 @@ def test_equal_models_raise_no_alarm(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(34)
+@pytest.mark.sample(12)
 def test_checkpoint_round_trip(algorithm, tmp_path):
     """A run that Orbax saves and restores half-way ends in the same state."""
     workers = on_one_device(algorithm)

@@ -103,7 +103,7 @@ def test_a_leaf_adds_few_equations_to_a_compressed_exchange():
     assert equations_per_leaf(tx, {"workers": 8}) < 4
 
 
-@pytest.mark.sample(10)
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("devices", [1, 8])
 @pytest.mark.parametrize("name", ALGORITHMS)
 @pytest.mark.slow
@@ -130,6 +130,7 @@ def test_stacks_take_the_same_steps_as_whole_trees(options):
     assert_alike(*(trained(tx, params, workers, 12) for tx in (on_stacks, on_trees)))
 
 
+@pytest.mark.sample(len(PAYLOADS))
 @pytest.mark.parametrize("bidirectional", [False, True])
 @pytest.mark.parametrize("compressor", PAYLOADS, ids=str)
 def test_messages_of_one_dtype_travel_together(compressor, bidirectional):

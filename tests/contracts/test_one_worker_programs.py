@@ -82,7 +82,7 @@ def test_equals_vmap(layout, group):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("group", range(len(GROUPS)))
 def test_specialized_programs_equal_vmap(group):
     workers = dj.Workers(N)

@@ -93,6 +93,8 @@ METHODS = {
         with_streaming, ratio=30, different_data=True
     ),
 }
+# Other methods have each of their options.
+COMBINATIONS = "flat 200", "streaming 200", "streaming, different_data"
 
 
 @functools.cache
@@ -117,7 +119,8 @@ def cases():
     for case in itertools.product(methods, RECIPES, real_model.parts(START)):
         # The methods take the recipes in turn.
         has_turn = case[1] == RECIPES[methods.index(case[0]) % len(RECIPES)]
-        marks = [pytest.mark.slow if has_turn else pytest.mark.sweep]
+        is_sampled = has_turn and case[0] not in COMBINATIONS
+        marks = [pytest.mark.slow if is_sampled else pytest.mark.sweep]
         if reason := expected_failure(*case):
             marks.append(pytest.mark.xfail(reason=reason, raises=AssertionError))
         yield pytest.param(*case, marks=marks)

@@ -24,6 +24,7 @@ def cases():
             yield pytest.param(name, layout, marks=[pytest.mark.quick] * has_turn)
 
 
+@pytest.mark.sample(120)
 @pytest.mark.parametrize(("name", "layout"), list(cases()))
 def test_equals_reference_in_float64(name, layout, x64):
     algorithm = ALGORITHMS[name]

@@ -34,6 +34,7 @@ NEEDS = {"ordered_examples": "grain"}
 
 
 # Ray forks processes, and JAX warns about forks.
+@pytest.mark.usefixtures("optimized")
 @pytest.mark.slow
 @pytest.mark.filterwarnings(r"ignore:os\.fork:RuntimeWarning")
 @pytest.mark.parametrize("name", METRICS)

@@ -102,6 +102,7 @@ def test_keys_and_weak_types_are_gathered_as_they_are():
     assert product.dtype == jnp.bfloat16
 
 
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", ["shard_map", "folded_4"])
 @pytest.mark.parametrize("function", [gather, all_to_all])
@@ -119,6 +120,7 @@ def test_derivatives_pass_through_a_joined_message(function, layout):
     jax.tree.map(np.testing.assert_array_equal, found, expected)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [8, 4, 2])
 @pytest.mark.parametrize("function", [gather, all_to_all])

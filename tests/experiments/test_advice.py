@@ -9,6 +9,8 @@ from experiments.quality import advice
 TRAINED = 1.0
 
 
+@pytest.mark.sample(2, rotates=True)
+@pytest.mark.usefixtures("optimized")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", advice.CASES)
 def test_the_remedy_trains_a_better_model(name, standard_promotion):

@@ -83,11 +83,11 @@ def test_peers_recover_from_failures():
     check_all(check_with_failures, range(60))
 
 
-@pytest.mark.parametrize("first", range(0, 10_000, 500))
+@pytest.mark.parametrize("first", range(0, 10_000, 100))
 @pytest.mark.sample(1, rotates=True)
 def test_ten_thousand_schedules_of_failures(first):
-    check_all(check_with_failures, range(first, first + 500))
-    check_all(check_with_losses, range(first, first + 100))
+    check_all(check_with_failures, range(first, first + 100))
+    check_all(check_with_losses, range(first, first + 20))
 
 
 def test_the_table_of_transitions_has_no_needless_entry(monkeypatch):

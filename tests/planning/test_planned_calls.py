@@ -107,7 +107,7 @@ def misses(calls, optimizer, n, different_data):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(3)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("n", [2, 3, 6, 8])
 @pytest.mark.parametrize("planned", [None, SGD, ADAM], ids=["none", "sgd", "adam"])
 def test_calls_for_different_data_reach_the_optimum(n, planned):
@@ -120,6 +120,7 @@ def test_calls_for_different_data_reach_the_optimum(n, planned):
     assert not misses(calls, ADAM, n, True)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [6, 8])
 def test_calls_for_a_learning_rate_take_one(n):

@@ -57,6 +57,7 @@ def train_two(folder, period, tx, *, aligns, steps=40):
 # Optimizers that hold a model
 
 
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("follows", [False, True])
 @PERIODS
@@ -116,6 +117,7 @@ def test_a_late_job_with_master_weights_continues_the_run(follows, tmp_path, cap
 # Values, and not objects
 
 
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "copy", [jnp.copy, jax.device_get], ids=["on the devices", "on the host"]
@@ -176,6 +178,7 @@ def over_two_devices(*spec):
     return jax.NamedSharding(jax.sharding.Mesh(jax.devices()[:2], "x"), jax.P(*spec))
 
 
+@pytest.mark.sample(5)
 @pytest.mark.slow
 @pytest.mark.parametrize("trained", ["host", "rows"])
 @pytest.mark.parametrize("given", PLACES)
@@ -229,6 +232,7 @@ def test_the_classes_of_a_model_get_nothing_but_arrays(tmp_path):
 # Lengths of changes
 
 
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("first_rate", [1e-3, 1e-7])
 @PERIODS

@@ -29,6 +29,7 @@ def present(folder):
     return np.asarray(dj.sites.load(folder, like=ZEROS))
 
 
+@pytest.mark.sample(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("sites", [1, 2, 3])
 @PERIODS
@@ -230,6 +231,7 @@ def test_leave_hands_in_the_steps_that_close_loses(period, tmp_path, caplog):
     assert "up to 1 of its last steps are lost" in caplog.text
 
 
+@pytest.mark.sample(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("last", [4, 5])
 @pytest.mark.parametrize("overlap", [False, True])

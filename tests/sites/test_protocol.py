@@ -86,10 +86,10 @@ def test_one_history_whatever_fails(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", range(40))
-@pytest.mark.sample(2, rotates=True)
+@pytest.mark.parametrize("part", range(100))
+@pytest.mark.sample(1, rotates=True)
 def test_ten_thousand_schedules(part, monkeypatch):
-    for seed in range(250 * part, 250 * (part + 1)):
+    for seed in range(100 * part, 100 * (part + 1)):
         check_schedule(seed, monkeypatch)
 
 

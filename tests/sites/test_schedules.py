@@ -88,10 +88,10 @@ def test_one_history_whatever_fails():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", range(40))
-@pytest.mark.sample(2, rotates=True)
+@pytest.mark.parametrize("part", range(100))
+@pytest.mark.sample(1, rotates=True)
 def test_ten_thousand_schedules(part):
-    check_schedules(range(250 * part, 250 * (part + 1)))
+    check_schedules(range(100 * part, 100 * (part + 1)))
 
 
 def test_a_stall_in_the_first_round_does_not_become_the_pace():

@@ -84,6 +84,7 @@ print("has ended", flush=True)
 """
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(
     ("kind", "printed", "stored"),
     [

@@ -23,6 +23,7 @@ def flat(optimizer=None, *, period, num_steps=None):
     return optax.chain(optimizer or optax.sgd(RATE), averaging)
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("shapes", "n", "period", "layout", "weights"),
     [
@@ -112,6 +113,7 @@ def test_send_less_meets_its_ratio_but_for_padding(params, padding):
     assert unpadded <= sent.bytes_per_step <= (1 + padding) * unpadded
 
 
+@pytest.mark.sample(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("tiles", "workers", "factor"), [(1, 8, "8.0"), (9, 32, "3.6"), (4, 8, None)]

@@ -53,6 +53,7 @@ CASES += [
 ]
 
 
+@pytest.mark.sample(16)
 @pytest.mark.parametrize(("name", "layout", "workers", "batch", "examples"), CASES)
 def test_orders_equal_the_server(name, layout, workers, batch, examples, x64):
     assert_orders_equal(name, layout, workers, batch, examples)
@@ -183,6 +184,7 @@ def test_random_orders_differ_between_workers_and_epochs():
     assert len({tuple(order) for order in later}) == len(later)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_4"])
 @pytest.mark.parametrize("name", ["d_grab", "d_grab, odd"])
 def test_d_grab_passes_on_the_mean_over_workers(name, layout):
@@ -329,6 +331,7 @@ def test_sketches_of_a_dense_layers_gradients():
     assert np.sqrt(np.mean(error**2)) < 1.5 / np.sqrt(k)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", ["vmap", "shard_map"])
 @pytest.mark.parametrize("name", ["grab", "pair_balance", "d_grab"])

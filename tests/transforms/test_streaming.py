@@ -30,6 +30,7 @@ def streamed(optimizer=None, **arguments):
     return optax.chain(optimizer or optax.sgd(RATE), dj.stream_changes(**arguments))
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("shapes", "n", "period", "fragments", "delay", "layout"),
     [

@@ -170,7 +170,7 @@ def test_one_norm_of_several_arrays_is_refused(name, standard_promotion):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(17)
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("count", [2, 20])
 @pytest.mark.parametrize("name", [n for n, a in ALGORITHMS.items() if a.shape == 8])
 def test_clipping_is_refused_after_any_algorithm(name, count):

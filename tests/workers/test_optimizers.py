@@ -263,6 +263,7 @@ def is_written_back(returning, inner, donated=(), wrap=lambda fn: fn):
     return has_moved
 
 
+@pytest.mark.sample(len(PLAIN))
 @pytest.mark.slow
 @pytest.mark.parametrize("wrap", [lambda fn: fn, nnx.jit], ids=["plain", "jitted"])
 @pytest.mark.parametrize("name", PLAIN)

@@ -247,7 +247,7 @@ def differences(found, expected):
         for seed in range(NUM_STEPS)
     ],
 )
-@pytest.mark.sample(20, rotates=True)
+@pytest.mark.sample(8, rotates=True)
 def test_random_step(seed, caplog):
     step = Step.draw(seed)
     jitted = nnx.jit(step.function(), donate_argnums=step.donated)
