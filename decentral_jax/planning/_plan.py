@@ -55,12 +55,14 @@ INSTEAD = {
     _to_loss.ALONE: "Train on one machine.",
     _to_loss.SITES: "Train with dj.sites.Site, whose help has its settings.",
 }
-RECIPE = (
+SCALED_OPTIMIZER = (
     "For one job, take the optimizer that you have tuned on one machine, multiply its\n"
-    "learning rate by sqrt(workers), and divide its weight decay by the workers:"
+    "learning rate by sqrt(workers), and divide its weight decay by the workers."
 )
-KEPT_OPTIMIZER = "If you must keep the all-reduce's optimizer, take this call instead:"
-PLAIN_RECIPE = "For one job, keep the all-reduce's optimizer:"
+SAME_OPTIMIZER = (
+    "For one job, keep the all-reduce's optimizer, or else start from one machine's."
+)
+OTHER_CALL = "If you must keep the all-reduce's optimizer, take this call instead:"
 OTHERS = "Other algorithms, which need tuning, and whose loss this plan does not know:"
 
 
@@ -115,11 +117,11 @@ class Plan(Sequence[PlannedStep]):
         passed `different_data=True`.
       advice: Predictions for the all-reduce, and for `dj.send_less` at those of the
         ratios 30, 200, and 1000 that suit the run.
-      call: Python code that constructs the best algorithm for one job, out of `advice`:
-        the first one that needs at most 10% longer to the all-reduce's loss than any
-        other. With `different_data=True`, ratios above 30 do not count, because they
-        leave a bias. Its `num_steps` are those of its row of `to_loss`, so train for
-        that many.
+      call: Python code for one job that keeps the all-reduce's optimizer; `recipe` is
+        often sooner. It is the first row of `advice` that needs at most 10% longer to
+        the all-reduce's loss than any other. With `different_data=True`, ratios above
+        30 do not count, because they leave a bias. Its `num_steps` are those of its row
+        of `to_loss`, so train for that many.
       to_loss: A `TimeToLoss` for each row of `advice`. With similar data, there are two
         more: for :doc:`sites </sites>`, and for one machine alone.
       soonest: The name of the row of `to_loss` that the plan recommends. It is "one
@@ -136,8 +138,8 @@ class Plan(Sequence[PlannedStep]):
         during the step. It is empty if another job is more than 10% sooner, or if
         `call` is the all-reduce. Its ratio is 50 or 90.
       streaming_to_loss: The `TimeToLoss` of that call, or None.
-      recipe: The call to take for one job, by the table in :doc:`/choosing`, which also
-        gives the learning rate and the weight decay of its `optimizer`.
+      recipe: The call to take for one job, by the table in :doc:`/choosing`.
+      recipe_optimizer: Says which learning rate and weight decay go with `recipe`.
     """
 
     steps: tuple[PlannedStep, ...]
@@ -154,6 +156,7 @@ class Plan(Sequence[PlannedStep]):
     streaming_call: str = ""
     streaming_to_loss: TimeToLoss | None = None
     recipe: str = ""
+    recipe_optimizer: str = ""
 
     def __getitem__(self, index: Any) -> Any:
         return self.steps[index]
@@ -196,10 +199,11 @@ class Plan(Sequence[PlannedStep]):
         lines += filter(None, (self.doubt, self.note))
         if self.soonest in INSTEAD:
             lines.append(INSTEAD[self.soonest])
+        lines += filter(None, [self.recipe_optimizer])
         if self.recipe and self.recipe != self.call:
-            lines += [RECIPE, self.recipe, KEPT_OPTIMIZER, f"tx = {self.call}"]
-        elif self.call:
-            lines += [PLAIN_RECIPE, f"tx = {self.call}"]
+            lines += [self.recipe, OTHER_CALL]
+        if self.call:
+            lines.append(f"tx = {self.call}")
         return "\n".join(lines)
 
 
@@ -246,8 +250,8 @@ def plan(
       >>> params = jax.ShapeDtypeStruct((1_000_000,), "float32")
       >>> network = dj.planning.Network(bandwidth=12.5e6, latency=1e-3, num_workers=8)
       >>> plan = dj.planning.plan(params, network, compute=0.2, num_steps=10_000)
-      >>> plan.call
-      'dj.send_less(optimizer, ratio=200, num_steps=18500)'
+      >>> plan.recipe
+      'dj.send_less(optimizer, ratio=50, num_steps=12200, outer="flat", streaming=True)'
     """
     if not isinstance(network, Network):
         raise TypeError(
@@ -401,22 +405,24 @@ def _advised(
     flat_to_loss = race.with_flat_rule(jobs) if suits_flat else []
     flat_job = _soonest([soonest, *flat_to_loss])
     flat_call = "" if flat_job is soonest else call_for(flat_job, is_flat=True)
-    streaming, streaming_call, recipe = None, "", call
+    streaming, streaming_call = None, ""
+    recipe, recipe_optimizer = call, SAME_OPTIMIZER
     if not different_data and soonest.name != all_reduce.name:
         in_fragments = functools.cache(
             functools.partial(_in_fragments, step, params, race)
         )
-        between = ~np.eye(race.workers, dtype=bool)
-        sending = all_reduce.bytes_sent / network.bandwidth[between].min()
+        sending = all_reduce.bytes_sent / _to_loss.of_links(network.bandwidth).min()
         found = in_fragments(_ratios.of_streaming_call(sending, compute))
         if found and _soonest([found[0], flat_job]) is found[0]:
             streaming, streaming_call = found
         # A streaming step waits for two round trips.
         if 2 * _to_loss.round_trip(network) > compute:
-            if flat_call and race.workers > 2:  # With two, the rules tie.
-                recipe = flat_call
+            if flat_to_loss and race.workers == 2:  # The two rules tie.
+                recipe_optimizer = SCALED_OPTIMIZER
+            elif flat_call:
+                recipe, recipe_optimizer = flat_call, SCALED_OPTIMIZER
         elif found := in_fragments(_ratios.of_recipe(sending, compute)):
-            _, recipe = found
+            recipe, recipe_optimizer = found[1], SCALED_OPTIMIZER
     # One machine lacks the others' kinds of data, and sites do not correct for them.
     if not different_data and network.num_workers > 1:
         try:
@@ -446,6 +452,7 @@ def _advised(
         streaming_call=streaming_call,
         streaming_to_loss=streaming,
         recipe=recipe,
+        recipe_optimizer=recipe_optimizer,
     )
 
 

@@ -116,11 +116,10 @@ class Race(NamedTuple):
         Raises:
           ImportError: If the extra `sites` is not installed.
         """
-        between = ~np.eye(self.workers, dtype=bool)
         found = dj.sites.plan(
             params,
             sites=self.workers,
-            bandwidth=float(np.median(network.bandwidth[between])),
+            bandwidth=float(np.median(of_links(network.bandwidth))),
             compute=compute,
             latency=max(round_trip(network), FASTEST_STORE),
         )
@@ -132,13 +131,17 @@ class Race(NamedTuple):
         return self.time(ALONE, compute, lambda _: 1.0)
 
 
+def of_links(matrix: np.ndarray) -> np.ndarray:
+    """Returns the entries for all pairs of different workers."""
+    return matrix[~np.eye(len(matrix), dtype=bool)]
+
+
 def round_trip(network: Network) -> float:
     """Returns the seconds to the typical other worker and back."""
     # A measured latency includes handshakes; an empty all-to-all is one round trip.
     if "all-to-all" in network.measured:
         return network.measured["all-to-all"][0]
-    between = ~np.eye(network.num_workers, dtype=bool)
-    return 2 * float(np.median(network.latency[between]))
+    return 2 * float(np.median(of_links(network.latency)))
 
 
 def rounded(x: float) -> float:

@@ -130,7 +130,7 @@ def test_the_planner_agrees_with_each_row_of_the_recipe(
     row, ratio, millions, workers, round_trip, run, measured
 ):
     _, _, options, rate, *_ = marked("recipe").splitlines()[2 + row].split("|")
-    options = options.strip(" `").replace("nothing", "")
+    options = options.strip(" `").replace("none", "")
     params = jax.ShapeDtypeStruct((1000 * millions, 1000), "float32")
     network = dj.planning.Network(12.5e6, round_trip / 2, workers)
     run = {"compute": 1.0, "num_steps": 10_000} | run

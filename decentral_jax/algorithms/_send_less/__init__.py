@@ -66,12 +66,11 @@ def send_less(
     The workers take local steps, compress the resulting changes of their models to two
     bits per parameter, and apply the mean change with momentum.
 
-    For a long run of up to eight workers with similar data, pass `outer="flat"`, and
-    also `streaming=True` if a round trip takes at most half a step. Tune the optimizer
-    on one machine. For n workers, multiply its learning rate by the square root of n,
-    and divide its weight decay by n. For other runs, such as a short fine-tuning, pass
-    neither, and the optimizer of an all-reduce. :doc:`/choosing` has the whole table,
-    and the ratio.
+    For a long run of up to eight workers with similar data, tune the optimizer on one
+    machine. For n workers, multiply its learning rate by the square root of n, and
+    divide its weight decay by n. If a round trip takes at most half a step, pass
+    `outer="flat"` and `streaming=True`. For a short fine-tuning, pass neither, and keep
+    your optimizer. :doc:`/choosing` has the table for all runs, and the ratio.
 
     Every :math:`H = \lceil \text{ratio} / 15.06 \rceil` steps, the workers compute
     their mean change :math:`\bar d`, and update their common model :math:`z`:
