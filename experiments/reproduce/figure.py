@@ -58,7 +58,8 @@ def _cell(values: Sequence[float], decimals: int) -> str:
 def draw(experiment: Experiment, results: Results, examples: int) -> Figure:
     """Draws a line for each seed, and a star for each published final value."""
     figure = Figure(figsize=(9, 3.8), layout="constrained")
-    figure.suptitle(experiment.title)
+    width = "" if experiment.width == 1 else f", {experiment.width:g} times as wide"
+    figure.suptitle(experiment.title + width)
     looks = styles.assign(results)
     epochs_per_step = experiment.batch_size / examples
     end = 1.04 * experiment.steps * epochs_per_step
@@ -74,6 +75,7 @@ def draw(experiment: Experiment, results: Results, examples: int) -> Figure:
             published = experiment.methods[name].published.get(key, math.nan)
             ax.plot(end, published, "*", color=looks[name].color, markersize=11)
     if any(experiment.methods[name].published for name in results):
-        figure.axes[0].plot([], [], "*", color="0.5", label="published, at the end")
-    figure.axes[0].legend(frameon=False)
+        figure.axes[0].plot([], [], "*", color="0.5", label="published, full run")
+    entries = figure.axes[0].get_legend_handles_labels()
+    figure.legend(*entries, loc="outside lower center", ncols=6, frameon=False)
     return figure
