@@ -25,10 +25,10 @@ def train_by_the_clock(
 ) -> Curve:
     """Like `train`, with the seconds of training. The engine stops for evaluations."""
     assert run.method.master
-    graph, params, statistics = nnx.split(
-        new_model(run, data.num_classes), nnx.Param, ...
-    )
-    num_workers = run.experiment.num_workers
+    model, num_workers = new_model(run, data.num_classes), run.experiment.num_workers
+    if run.method.is_asynchronous:
+        _keep_statistics_fresh(model, num_workers)
+    graph, params, statistics = nnx.split(model, nnx.Param, ...)
     per_step = 1 if run.method.is_asynchronous else num_workers
 
     def loss(params: Any, statistics: Any, batch: Batch) -> tuple[jax.Array, Any]:
@@ -68,3 +68,15 @@ def train_by_the_clock(
         curve.append({"step": step, "seconds": result.seconds, **evaluate(model, data)})
         write_json(so_far, {"curve": curve})
     return curve
+
+
+def _keep_statistics_fresh(model: nnx.Module, num_workers: int) -> None:
+    """Lowers the momentum of batch statistics, which the master averages once more.
+
+    A worker's result has a share of 1 / n there, and is n - 1 steps old. So statistics
+    would be 2n - 1 times as old as those of synchronous workers, and not fit the model.
+    """
+    for _, module in nnx.iter_modules(model):
+        if isinstance(module, nnx.BatchNorm):
+            share_of_batch = (1 - module.momentum) * (2 * num_workers - 1)
+            module.momentum = max(0.0, 1 - share_of_batch)

@@ -18,7 +18,7 @@ from flax import nnx
 import decentral_jax as dj
 from experiments import commands
 from experiments.data.images import Dataset, load_cifar
-from experiments.reproduce import batches, command, figure, layers, train
+from experiments.reproduce import batches, clock, command, figure, layers, train
 from experiments.reproduce.experiment import Run
 from tests.support.pages import marked
 from tests.support.paths import ROOT
@@ -153,10 +153,11 @@ def test_the_table_has_the_best_rate_that_does_not_diverge():
 def test_the_pages_show_the_stored_runs(paper):
     page = (ROOT / f"docs/papers/{paper.replace('-', '_')}.md").read_text("utf-8")
     words = re.search(r"^`python -m experiments (reproduce .*)`$", page, re.M)[1]
-    experiment, results = command.experiment_of(commands.parse(shlex.split(words))), {}
+    options = commands.parse(shlex.split(words))
+    experiment, results = command.experiment_of(options), {}
     for path in (ROOT / "experiments/tables/reproduce" / paper).glob("*.json"):
         record = json.loads(path.read_text())
-        if record["steps"] == experiment.steps and record["seed"] == 0:
+        if record["steps"] == experiment.steps and record["seed"] < options.seeds:
             by_rate = results.setdefault(record["method"], {})
             by_rate.setdefault(record["rate"], []).append(record["curve"])
     table = figure.table(experiment, results, "").markdown().split("\n\n")[1]
@@ -268,6 +269,25 @@ def test_apam_learns_by_the_clock(run, data_dir):
     first, last = curve_in(run(*arguments(data_dir, "out", words)))
     assert last["seconds"] > first["seconds"] > 0
     assert last["train loss"] < first["train loss"]
+
+
+@pytest.mark.parametrize("name", ["APAM", "synchronous AMSGrad"])
+def test_statistics_adapt_with_and_without_waiting(name, tmp_path, monkeypatch):
+    """In 40 steps, one worker's mean would get from 0 to 0.985 of the pixels' value."""
+
+    def model(classes, width, rngs):
+        norm = nnx.BatchNorm(3, momentum=0.9, rngs=rngs)
+        return nnx.Sequential(norm, lambda x: x.mean((1, 2)))
+
+    def running_mean(model, data):
+        return {"mean": float(model.layers[0].mean[0])}
+
+    monkeypatch.setattr(clock, "evaluate", running_mean)
+    one = Run(dataclasses.replace(experiment_of("apam"), model=model), name, 0.1, 0, 4)
+    x, y = np.ones((4, 2, 2, 3), np.float32), np.zeros(4, np.int32)
+    data = Dataset(x, y, x, y, 3)
+    (last,) = clock.train_by_the_clock(one, data, tmp_path, [40], lambda _: None)
+    assert last["mean"] > 0.9
 
 
 def test_two_processes_continue_a_killed_run(run, data_dir, repository_on_path):
