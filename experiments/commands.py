@@ -47,8 +47,8 @@ from experiments.training import provenance
 COMMANDS: dict[str, tuple[type, Callable[..., Any]]] = {
     "papers": (papers.Papers, papers.run),  # first, so that new users find it
     "quick": (quick.Quick, quick.run),
-    "reproduce": (reproduce.Reproduce, reproduce.run),
     "algorithms": (compare.Algorithms, compare.list_algorithms),
+    "reproduce": (reproduce.Reproduce, reproduce.run),
     "apam": (apam.Apam, apam.run),
     "async-diloco": (async_diloco.AsyncDiLoCo, async_diloco.run),
     "beer": (beer.Beer, beer.run),

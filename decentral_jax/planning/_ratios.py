@@ -16,7 +16,7 @@ HIGHEST_FOR_DIFFERENT_DATA = 30
 # `benchmarks.race`. On the latter, its arrays fill 1 / 1.6 of a step's time.
 STREAMING_RATIOS = 50, 90
 STREAMING_MARGIN = 1.6
-# With those of `benchmarks.calls`.
+# With those of `experiments.quality.calls`.
 RECIPE_RATIOS = *STREAMING_RATIOS, 200, 600
 
 EXPLANATION = (

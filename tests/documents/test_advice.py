@@ -11,11 +11,11 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from benchmarks import calls
 from benchmarks.race import jax_model, results
 from benchmarks.race.entrants import ALONE, CONDITIONS, ENTRANTS, SLOW_LINKS
 from decentral_jax._core import worth
 from decentral_jax.planning._ratios import LOSS_PERCENT
+from experiments.quality import calls
 from experiments.quality.tasks import ALL_REDUCE, RATIOS, TASKS, Method
 from experiments.quality.worth import flat_job, streaming_job
 from experiments.runs.flat import Flat

@@ -85,7 +85,7 @@ def write(rows: list[tuple[str, ...]], options: argparse.Namespace) -> None:
     output = report.Output(options)
     output.table("losses", report.Table("Test loss", columns, rows))
     if options.write:
-        shown = "python -m benchmarks.calls"
+        shown = "python -m experiments.quality.calls"
         file = options.out / "losses.md"
         pages.write_table(options.write, "calls/losses", file, shown)
     output.close()
