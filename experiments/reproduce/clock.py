@@ -13,7 +13,13 @@ from experiments.data.images import Dataset
 from experiments.reproduce.batches import Batch
 from experiments.reproduce.experiment import Run
 from experiments.reproduce.records import read_curve, write_json
-from experiments.reproduce.train import Curve, evaluate, loss_fn, new_model
+from experiments.reproduce.train import (
+    Curve,
+    evaluate,
+    for_evaluation,
+    loss_fn,
+    new_model,
+)
 
 
 def train_by_the_clock(
@@ -25,10 +31,10 @@ def train_by_the_clock(
 ) -> Curve:
     """Like `train`, with the seconds of training. The engine stops for evaluations."""
     assert run.method.master
-    model, num_workers = new_model(run, data.num_classes), run.experiment.num_workers
-    if run.method.is_asynchronous:
-        _keep_statistics_fresh(model, num_workers)
-    graph, params, statistics = nnx.split(model, nnx.Param, ...)
+    graph, params, statistics = nnx.split(
+        new_model(run, data.num_classes), nnx.Param, ...
+    )
+    num_workers = run.experiment.num_workers
     per_step = 1 if run.method.is_asynchronous else num_workers
 
     def loss(params: Any, statistics: Any, batch: Batch) -> tuple[jax.Array, Any]:
@@ -65,18 +71,7 @@ def train_by_the_clock(
             diverged = dict.fromkeys(["seconds", "train loss", "test accuracy"], np.nan)
             return [*curve, {"step": step, **diverged}]
         model = nnx.merge(graph, result.eval_params, result.model_state)
+        model = for_evaluation(model, run, data)
         curve.append({"step": step, "seconds": result.seconds, **evaluate(model, data)})
         write_json(so_far, {"curve": curve})
     return curve
-
-
-def _keep_statistics_fresh(model: nnx.Module, num_workers: int) -> None:
-    """Lowers the momentum of batch statistics, which the master averages once more.
-
-    A worker's result has a share of 1 / n there, and is n - 1 steps old. So statistics
-    would be 2n - 1 times as old as those of synchronous workers, and not fit the model.
-    """
-    for _, module in nnx.iter_modules(model):
-        if isinstance(module, nnx.BatchNorm):
-            share_of_batch = (1 - module.momentum) * (2 * num_workers - 1)
-            module.momentum = max(0.0, 1 - share_of_batch)

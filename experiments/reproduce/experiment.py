@@ -45,6 +45,7 @@ class Experiment:
     dataset: str = "cifar10"
     augments: bool = False
     width: float = 1.0
+    fresh_statistics: bool = False  # whether evaluations estimate them anew
     shards: Callable[[np.ndarray, int, int], Sequence[np.ndarray]] = equal_shards
 
     @property

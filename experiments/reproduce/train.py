@@ -83,7 +83,8 @@ def train(
             step(model, optimizer, workers.shard(next(stream), local=True))
             on_step(t)
             if t in evaluations:
-                results = evaluate(workers.model(optimizer, model), data)
+                mean = for_evaluation(workers.model(optimizer, model), run, data)
+                results = evaluate(mean, data)
                 curve = [*curve, {"step": t, **results}]
                 if not math.isfinite(results["train loss"]):
                     break
@@ -99,6 +100,22 @@ def workers_of(run: Run) -> dj.Workers:
     processes = range(jax.process_count())
     devices = [d for p in processes for d in jax.local_devices(p)[:count]]
     return dj.Workers(run.experiment.workers, devices)
+
+
+def for_evaluation(model: nnx.Module, run: Run, data: Dataset) -> nnx.Module:
+    """Returns the model, with new batch statistics if the experiment asks for them.
+
+    With stale gradients, the running statistics can fit the last model so badly that
+    they decide the order of the methods.
+    """
+    if not run.experiment.fresh_statistics:
+        return model
+    model, forward = nnx.clone(model), nnx.jit(loss_fn)
+    # At the momentum 0.9, half a percent of the old statistics remains.
+    shape = 50, run.experiment.batch_size
+    for chosen in np.random.default_rng(0).integers(run.examples, size=shape):
+        forward(model, (data.x_train[chosen], data.y_train[chosen]))
+    return model
 
 
 def evaluate(model: nnx.Module, data: Dataset) -> dict[str, float]:

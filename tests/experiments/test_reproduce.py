@@ -194,7 +194,9 @@ PARAMETERS = {
 
 
 def published_run(words, name, examples):
-    experiment = dataclasses.replace(experiment_of(words), steps=2)
+    experiment = dataclasses.replace(
+        experiment_of(words), steps=2, fresh_statistics=False
+    )
     return Run(experiment, name, experiment.methods[name].rate, 0, examples)
 
 
@@ -271,23 +273,24 @@ def test_apam_learns_by_the_clock(run, data_dir):
     assert last["train loss"] < first["train loss"]
 
 
-@pytest.mark.parametrize("name", ["APAM", "synchronous AMSGrad"])
-def test_statistics_adapt_with_and_without_waiting(name, tmp_path, monkeypatch):
-    """In 40 steps, one worker's mean would get from 0 to 0.985 of the pixels' value."""
+@pytest.mark.parametrize("program", [train.train, clock.train_by_the_clock])
+def test_apam_is_evaluated_with_fresh_statistics(program, tmp_path, monkeypatch):
+    """In two steps, the running mean gets only a fifth of the way to that of 1."""
 
     def model(classes, width, rngs):
         norm = nnx.BatchNorm(3, momentum=0.9, rngs=rngs)
         return nnx.Sequential(norm, lambda x: x.mean((1, 2)))
 
     def running_mean(model, data):
-        return {"mean": float(model.layers[0].mean[0])}
+        return {"train loss": float(model.layers[0].mean[0])}
 
-    monkeypatch.setattr(clock, "evaluate", running_mean)
-    one = Run(dataclasses.replace(experiment_of("apam"), model=model), name, 0.1, 0, 4)
-    x, y = np.ones((4, 2, 2, 3), np.float32), np.zeros(4, np.int32)
+    monkeypatch.setattr(f"{program.__module__}.evaluate", running_mean)
+    experiment = experiment_of("apam --steps 2 --batch-size 5")
+    one = Run(dataclasses.replace(experiment, model=model), "APAM", 0.1, 0, 50)
+    x, y = np.ones((50, 2, 2, 3), np.float32), np.zeros(50, np.int32)
     data = Dataset(x, y, x, y, 3)
-    (last,) = clock.train_by_the_clock(one, data, tmp_path, [40], lambda _: None)
-    assert last["mean"] > 0.9
+    (last,) = program(one, data, tmp_path, [2], lambda _: None)
+    assert last["train loss"] > 0.99
 
 
 def test_two_processes_continue_a_killed_run(run, data_dir, repository_on_path):

@@ -54,5 +54,7 @@ def experiment(workers: int = 5) -> Experiment:
             "the authors' later experiment with artificial delays.",
             "Asynchronous SGD is their baseline on MNIST; its learning rate is ours.",
             "Unless they run by the clock, the workers' times vary by 10%.",
+            "Each evaluation estimates the batch statistics anew.",
         ],
+        fresh_statistics=True,
     )
