@@ -12,6 +12,7 @@ import pytest
 
 import decentral_jax as dj
 from tests.support.registry import ALGORITHMS
+from tests.support.waiting import LONGEST_WAIT
 
 LINES = Path(__file__).with_name("old_paths.txt").read_text("utf-8").splitlines()
 PATHS = [line.rpartition(".")[::2] for line in LINES if not line.startswith("#")]
@@ -41,7 +42,7 @@ def test_a_pickle_may_be_the_first_to_import_the_library():
     state = reference("decentral_jax._exchange.numbers", "Covered")
     heard = reference("decentral_jax.peers._traces", "Heard")
     program = f"import pickle; pickle.loads({state!r}); pickle.loads({heard!r})"
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=LONGEST_WAIT)
 
 
 def test_functions_stay_in_the_public_modules_that_defined_them():

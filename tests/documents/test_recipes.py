@@ -19,6 +19,7 @@ import yaml
 
 from decentral_jax.launch import _free_addresses
 from tests.support.pages import marked
+from tests.support.waiting import LONGEST_WAIT
 
 pytestmark = pytest.mark.slow
 
@@ -81,7 +82,7 @@ def run(tmp_path, monkeypatch):
             env={**os.environ, **environment},
             capture_output=True,
             text=True,
-            timeout=120,
+            timeout=LONGEST_WAIT,
         )
         assert done.returncode == 0, done.stderr[-3000:]
         return sorted(re.findall(END, done.stdout))
@@ -157,7 +158,7 @@ def test_peers_by_address(tmp_path):
         )
         for i in range(4)
     ]
-    printed = [member.communicate(timeout=120)[0] for member in members]
+    printed = [member.communicate(timeout=LONGEST_WAIT)[0] for member in members]
     assert printed == ["[1. 2. 3.]\n"] * 4
 
 

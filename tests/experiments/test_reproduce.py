@@ -22,6 +22,7 @@ from experiments.reproduce import batches, clock, command, figure, layers, train
 from experiments.reproduce.experiment import Run
 from tests.support.pages import marked
 from tests.support.paths import ROOT
+from tests.support.waiting import LONGEST_WAIT
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 SMALL = "--workers 2 --batch-size 8 --width 0.5 --steps 30 --evaluations 3 --rates 5e-3"
@@ -307,6 +308,6 @@ def test_two_processes_continue_a_killed_run(run, data_dir, repository_on_path):
     assert first.returncode == -signal.SIGKILL
     assert not list(data_dir.glob("killed/*/*.json"))
     launch = sys.executable, "-m", "decentral_jax.launch", "--processes", "2"
-    subprocess.run([*launch, *program], env=env, check=True, timeout=600)
+    subprocess.run([*launch, *program], env=env, check=True, timeout=LONGEST_WAIT)
     whole = curve_in(run(*arguments(data_dir, "whole", words)))
     assert curve_in(data_dir / "killed") == [pytest.approx(x, 1e-3) for x in whole]

@@ -11,6 +11,7 @@ import decentral_jax as dj
 from decentral_jax.__main__ import main
 from decentral_jax._hardware import results, speed
 from decentral_jax.workers._compiler_options import MANY_MESSAGES
+from tests.support.waiting import LONGEST_WAIT
 
 
 def test_wrong_results_and_errors_are_reported(monkeypatch, capsys):
@@ -62,7 +63,7 @@ def test_our_options_are_timed_beside_those_of_xla(monkeypatch):
 def test_the_whole_check_passes(processes, mark):
     launch = "-m", "decentral_jax.launch", "--processes", str(processes)
     words = [sys.executable, *launch, "-m", "decentral_jax", "check"]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=200)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=LONGEST_WAIT)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.count(mark) == 13
     assert done.stdout.count("as in plain JAX") == done.stdout.count("overlap: ") == 1

@@ -21,6 +21,7 @@ import decentral_jax as dj
 from decentral_jax import launch
 from decentral_jax.peers import _addresses, _key, _routes, _sockets, _wire
 from tests.support.peers.together import ALONE, N, together
+from tests.support.waiting import LONGEST_WAIT
 
 pytestmark = pytest.mark.usefixtures("real_sockets")
 PAIR = dj.topology.complete(2)
@@ -320,5 +321,5 @@ print(len(opened))
 def test_peers_that_send_their_first_large_frames_at_once_lose_no_socket():
     """pyzmq frees such frames through one socket per process."""
     command = [sys.executable, "-c", FIRST_FRAMES]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=LONGEST_WAIT)
     assert (done.stdout, done.stderr) == ("1\n", "")

@@ -16,6 +16,7 @@ import pytest
 from decentral_jax.planning import __main__ as planning_command
 from decentral_jax.planning import _reach
 from tests.support.ports import free_ports
+from tests.support.waiting import LONGEST_WAIT
 
 pytestmark = pytest.mark.slow
 
@@ -201,7 +202,7 @@ def on_both(folder, commands, variables=({}, {})):
             cwd=folder,
             capture_output=True,
             text=True,
-            timeout=180,
+            timeout=LONGEST_WAIT,
             check=False,
         )
         assert ended.returncode == 0, ended.stdout + ended.stderr

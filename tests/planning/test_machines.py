@@ -15,6 +15,7 @@ import decentral_jax as dj
 from decentral_jax.planning import __main__ as command
 from decentral_jax.planning import _reach
 from tests.support.ports import free_ports
+from tests.support.waiting import LONGEST_WAIT
 
 HOST = "127.0.0.1"
 
@@ -161,7 +162,7 @@ def test_one_machine_uses_loopback(tmp_path):
         cwd=tmp_path,
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=LONGEST_WAIT,
         check=False,
     )
     assert ended.returncode == 0, ended.stderr

@@ -19,6 +19,7 @@ from decentral_jax.sites.__main__ import main
 from decentral_jax.sites._protocol import _claims
 from tests.support.sites.counting import ZEROS
 from tests.support.sites.threads import in_threads, wait_for
+from tests.support.waiting import LONGEST_WAIT
 
 Site = functools.partial(dj.sites.Site, poll=0.01, outer="average")
 
@@ -284,7 +285,7 @@ def test_the_processes_of_a_site_get_the_same_batches(tmp_path):
     (tmp_path / "job.py").write_text(JOB)
     words = [sys.executable, "-m", "decentral_jax.launch", "--processes", "2"]
     words += ["--devices", "2", tmp_path / "job.py", tmp_path / "run"]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=250)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=LONGEST_WAIT)
     assert done.returncode == 0, done.stderr
     lines = [x.partition("result")[2] for x in done.stdout.splitlines()]
     first, second = map(json.loads, filter(None, lines))

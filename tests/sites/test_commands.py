@@ -13,6 +13,7 @@ import safetensors
 
 from decentral_jax.sites import __main__ as command
 from tests.support.sites.counting import ZEROS, Site
+from tests.support.waiting import LONGEST_WAIT
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +48,7 @@ def test_commands_leave_the_accelerator_alone(arguments, run, tmp_path):
         cwd=tmp_path,
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=LONGEST_WAIT,
     )
     assert done.returncode == 0, done.stderr
 

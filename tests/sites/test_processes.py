@@ -14,6 +14,7 @@ import pytest
 
 import decentral_jax as dj
 from tests.support.pages import marked
+from tests.support.waiting import LONGEST_WAIT
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +31,7 @@ def results(output):
 def test_the_recipe_trains_one_model(tmp_path, monkeypatch):
     monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")  # for the schedule
     words = [*LAUNCH, "--sites", "2", RECIPES / "train_site.py", tmp_path]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=280)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=LONGEST_WAIT)
     assert done.returncode == 0, done.stderr
     first, second = (float(line.split()[-1]) for line in done.stdout.splitlines())
     assert first == second < 0.5  # from 2.3
@@ -44,7 +45,7 @@ def test_three_sites_go_back_as_the_manual_says(tmp_path, monkeypatch):
     def run(command):
         words = [sys.executable, *shlex.split(command.removeprefix("python "))]
         done = subprocess.run(
-            words, cwd=tmp_path, capture_output=True, text=True, timeout=140
+            words, cwd=tmp_path, capture_output=True, text=True, timeout=LONGEST_WAIT
         )
         assert done.returncode == 0, done.stderr
         return done.stdout
@@ -78,7 +79,7 @@ def test_the_launcher_starts_sites_again_and_tells_them_nothing(tmp_path, monkey
     script = tmp_path / "site.py"
     script.write_text(DIES_ONCE)
     words = [*LAUNCH, "--sites", "2", script, tmp_path]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=100)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=LONGEST_WAIT)
     assert (done.returncode, results(done.stdout)) == (0, [0, 0])
     assert "site 1 ended with 137: restarting it" in done.stderr
 
@@ -134,7 +135,7 @@ def test_a_site_of_two_processes_trains_with_a_site_of_one(kind, tmp_path):
         for rate, size in sizes.items()
     ]
     try:
-        printed = [results(job.communicate(timeout=200)[0]) for job in jobs]
+        printed = [results(job.communicate(timeout=LONGEST_WAIT)[0]) for job in jobs]
     finally:
         for job in jobs:
             job.terminate()
@@ -191,7 +192,7 @@ def test_a_site_of_two_processes_streams_without_waiting_for_its_devices(tmp_pat
     script = tmp_path / "job.py"
     script.write_text(STREAMING)
     words = [*LAUNCH, "--processes", "2", "--devices", "2", script, tmp_path / "run"]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=250)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=LONGEST_WAIT)
     assert done.returncode == 0, done.stderr
     first, second = results(done.stdout)
     assert first[0] == second[0] < 0.1
@@ -243,7 +244,7 @@ def test_a_site_of_two_processes_keeps_loads_and_hands_in(tmp_path, monkeypatch)
     script, run = tmp_path / "job.py", tmp_path / "run"
     script.write_text(STEERED)
     words = [*LAUNCH, "--processes", "2", "--devices", "2", script, run]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=250)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=LONGEST_WAIT)
     assert done.returncode == 128 + signal.SIGTERM, done.stderr
     assert results(done.stdout) == [[[3, [*range(1, 9)]]] * 2] * 2
     like = np.zeros((8, 32), "float32"), np.zeros(8, "int32")

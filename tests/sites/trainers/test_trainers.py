@@ -19,6 +19,7 @@ from decentral_jax.sites import _settings
 from decentral_jax.sites._protocol._history import count_rounds
 from decentral_jax.sites._runtime._reader import Reader
 from tests.sites.trainers.programs.common import EVERY, PERIOD, STEPS, digest
+from tests.support.waiting import LONGEST_WAIT
 
 TRAINERS = "keras", "tunix", "maxtext", "levanter", "kauldron", "flax"
 OFFLINE = "unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"
@@ -52,7 +53,7 @@ class Job:
 
     def events(self, code=0):
         """Waits for the end, and returns the steps and values of each kind of event."""
-        self.process.wait(200)
+        self.process.wait(LONGEST_WAIT)
         text = self.log.read_text()
         assert self.process.returncode == code, text[-3000:]
         found = collections.defaultdict(list)
