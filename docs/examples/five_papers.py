@@ -129,9 +129,9 @@ def mll_sgd(rate, steps):
     return dj.mll_sgd(clipped(adamw(rate, steps)), ring, tau=8, q=4)
 
 
-def hubs(rate, steps):
+def hubs(rate, steps, b1=0.9):
     """In place of MLL-SGD: hubs average their gradients, and send little to others."""
-    optimizer = adamw(rate, steps)
+    optimizer = adamw(rate, steps, b1)
     between = dj.send_less(optimizer, ratio=60, num_steps=steps, axis_name="hub")
     return optax.chain(dj.average_gradients(axis_name="worker"), clipped(between))
 

@@ -14,6 +14,7 @@ from experiments.adamw.contenders import ALL_REDUCE, ALONE, CONTENDERS, SITUATIO
 from experiments.support.examples import EXAMPLES
 from experiments.training.resuming import Memory
 
+FIRST_RATE = 0.005  # of the all-reduce
 MOST_DOUBLINGS = 6
 # Stored parts depend on the example, too.
 _EXAMPLE = (EXAMPLES / "five_papers.py").read_text("utf-8")
@@ -22,7 +23,8 @@ _EXAMPLE = (EXAMPLES / "five_papers.py").read_text("utf-8")
 class Result(NamedTuple):
     """A method at its best setting."""
 
-    rate: str  # with a star if it lies at the edge of those that were tried
+    rate: float
+    shown_rate: str  # with a star if it lies at the edge of those that were tried
     b1: float | None
     test_losses: np.ndarray  # of each seed
     models_sent: float
@@ -34,38 +36,53 @@ def search(loss: Callable[[float], float], rate: float) -> dict[float, float]:
     for _ in range(MOST_DOUBLINGS):
         for neighbor in rate, rate / 2, rate * 2:
             if neighbor not in losses:
-                losses[neighbor] = np.nan_to_num(loss(neighbor), nan=np.inf)
-        # If all have diverged, the lowest one is the best.
-        rate = min(sorted(losses), key=losses.__getitem__)
+                losses[neighbor] = loss(neighbor)
+        rate = _best(losses)
         if min(losses) < rate < max(losses):
             break
     return losses
 
 
+def _best(losses: dict[float, float]) -> float:
+    """Returns the rate with the lowest loss; if all have diverged, the lowest rate."""
+    return min(sorted(losses), key=losses.__getitem__)
+
+
 def measure(
-    task: training.Task, situation: str, name: str, seeds: int, memory: Memory
+    task: training.Task,
+    situation: str,
+    name: str,
+    first_rate: float,
+    momenta: Sequence[float | None],
+    seeds: int,
+    memory: Memory,
 ) -> Result:
-    """Tunes by the validation loss of the first seed, and runs the other seeds."""
-    contender = CONTENDERS[name]
+    """Tunes by the validation loss of the first seed, and runs the other seeds.
+
+    It searches the rate for the first momentum, tries the other momenta at the best
+    rate, and searches the rate again for the best of them.
+    """
 
     @functools.cache
-    def losses(rate: float, b1: float | None, seed: int = 0) -> Any:
+    def losses(rate: float, b1: float | None, seed: int) -> Any:
         arguments = task, SITUATIONS[situation], name, rate, b1, seed
         part = f"{situation} {name} {rate} {b1} {seed} {_EXAMPLE}"
         return memory.recall(part, lambda: training.train(*arguments))
 
-    tried = {
-        b1: search(lambda x, b1=b1: losses(x, b1)["validation"], contender.rate)
-        for b1 in contender.momenta
-    }
-    b1 = min(tried, key=lambda b1: min(tried[b1].values()))
-    rates = sorted(tried[b1])
-    best = int(np.argmin([tried[b1][rate] for rate in rates]))
+    def validation(rate: float, b1: float | None) -> float:
+        return float(np.nan_to_num(losses(rate, b1, 0)["validation"], nan=np.inf))
+
+    tried = search(lambda x: validation(x, momenta[0]), first_rate)
+    b1 = min(momenta, key=lambda x: validation(_best(tried), x))
+    if b1 != momenta[0]:
+        tried = search(lambda x: validation(x, b1), _best(tried))
+    rate, rates = _best(tried), sorted(tried)
     return Result(
-        report.rate(rates, best),
+        rate,
+        report.rate(rates, rates.index(rate)),
         b1,
-        np.array([losses(rates[best], b1, seed)["test"] for seed in range(seeds)]),
-        training.models_sent(task, contender),
+        np.array([losses(rate, b1, seed)["test"] for seed in range(seeds)]),
+        training.models_sent(task, CONTENDERS[name]),
     )
 
 
@@ -76,15 +93,24 @@ def compare(
     memory: Memory,
     output: report.Output,
 ) -> None:
-    """Writes one table. A method takes its situations in a row, to compile once."""
+    """Writes one table.
+
+    A method takes its situations in a row, to compile once. The first one chooses its
+    momentum, and each search of a rate begins where the last one ended.
+    """
     results = {situation: {} for situation in situations}
-    for name in CONTENDERS:
+    for name, contender in CONTENDERS.items():
+        all_reduce = results[situations[0]].get(ALL_REDUCE)
+        rate = contender.factor * (all_reduce.rate if all_reduce else FIRST_RATE)
+        momenta = contender.momenta
         for situation in situations:
             if name in SITUATIONS[situation].names:
-                result = measure(task, situation, name, seeds, memory)
+                result = measure(task, situation, name, rate, momenta, seeds, memory)
                 results[situation][name] = result
+                rate, momenta = result.rate, (result.b1,)
                 loss = report.spread(result.test_losses, 3)
-                output.console.print(f"{name}, {situation}: {loss}", highlight=False)
+                line = f"{name}, {situation}: {loss}, at the rate {rate:g}"
+                output.console.print(line, highlight=False)
     output.table("shares", table(task, results))
 
 
@@ -100,7 +126,7 @@ def table(task: training.Task, results: dict[str, dict[str, Result]]) -> report.
                 report.spread(x.test_losses, 3),
                 f"{100 * (alone - x.test_losses.mean()) / (alone - together):.0f}",
                 report.short(x.models_sent),
-                x.rate,
+                x.shown_rate,
                 f"{x.b1:g}" if x.b1 is not None else "the example's",
             )
             for name, x in by_name.items()

@@ -22,8 +22,8 @@ class Contender(NamedTuple):
 
     # From a learning rate, the number of gradients per worker, and Adam's `b1`.
     make: Callable[[Any, int, Any], Optimizer]
-    rate: float = 0.01  # at which the search begins
-    momenta: tuple[float | None, ...] = MOMENTA  # None if `make` has its own
+    factor: float = 1  # The search begins at this multiple of the all-reduce's rate,
+    momenta: tuple[float | None, ...] = MOMENTA  # and at the first of these, if any.
     workers: int | dict[str, int] = example.WORKERS
     step: Callable[..., None] = example.train_step
 
@@ -42,7 +42,7 @@ def _of_example(method: str, **fields: Any) -> Contender:
     make, factor, step = example.METHODS[method]
     return Contender(
         lambda rate, steps, _: make(rate, steps),
-        rate=0.01 * factor,
+        factor=factor,
         momenta=(None,),
         step=step,
         **fields,
@@ -66,23 +66,19 @@ def _def_a(adamw: Optimizer) -> Optimizer:
     return dj.detached_sgd(adamw, dj.compression.random_block(16), variant="DEF-A")
 
 
-def _send_less(rate: Any, steps: int, b1: Any) -> Optimizer:
-    adamw = example.adamw(rate, steps, b1)
-    return example.clipped(dj.send_less(adamw, ratio=16, num_steps=steps))
-
-
-def _asynchronous(master: Callable[..., Optimizer], **fields: Any) -> Contender:
+def _send_less(ratio: int) -> Contender:
     def make(rate: Any, steps: int, b1: Any) -> Optimizer:
-        trace = example.arrivals(steps)
-        return dj.asynchronous(master(rate, len(trace), b1), trace)
+        adamw = example.adamw(rate, steps, b1)
+        return example.clipped(dj.send_less(adamw, ratio=ratio, num_steps=steps))
 
-    return Contender(make, rate=0.0025, step=example.apam_step, **fields)
+    return Contender(make, factor=2, momenta=(0.5, 0.9, 0.0))
 
 
-def _amsgrad(rate: Any, ticks: int, b1: Any) -> Optimizer:
-    """The master of `dj.apam`, without its weight decay, which is not AdamW's."""
-    amsgrad = dj.amsgrad(example.schedule(rate, ticks), b1=b1, b2=0.99)
-    return example.clipped(amsgrad)
+def _apam(rate: Any, steps: int, b1: Any) -> Optimizer:
+    """`dj.apam` with clipping, and without its weight decay, which is not AdamW's."""
+    trace = example.arrivals(steps)
+    amsgrad = dj.amsgrad(example.schedule(rate, len(trace)), b1=b1, b2=0.99)
+    return dj.asynchronous(example.clipped(amsgrad), trace)
 
 
 def _predicting_all_reduce(adamw: Optimizer) -> Optimizer:
@@ -93,23 +89,23 @@ def _predicting_all_reduce(adamw: Optimizer) -> Optimizer:
 ALONE = "one worker"
 ALL_REDUCE = "all-reduce"
 CONTENDERS = {
-    ALONE: _around_adamw(lambda x: x, rate=0.005, momenta=(0.9,), workers=1),
     ALL_REDUCE: _of_example("all_reduce"),
+    ALONE: _around_adamw(lambda x: x, factor=0.5, momenta=(0.9,), workers=1),
     "all-reduce, tuned b1": _around_adamw(dj.all_reduce_sgd),
     "all-reduce, predicted": _around_adamw(_predicting_all_reduce, momenta=(0.9,)),
-    "DeTAG, listing": Contender(_detag),
+    "DeTAG, listing": Contender(_detag, momenta=(0.0,)),
     "DeTAG, local steps": _of_example("detag"),
-    "gossip": _around_adamw(lambda x: optax.chain(x, dj.gossip(RING)), rate=0.02),
-    "D2": _around_adamw(lambda x: dj.d2(x, RING.lazy(0.75)), rate=0.02),
+    "gossip": _around_adamw(lambda x: optax.chain(x, dj.gossip(RING)), factor=2),
+    "D2": _around_adamw(lambda x: dj.d2(x, RING.lazy(0.75)), factor=2),
     "DEF-A, listing": _around_adamw(_def_a, momenta=(0.9,)),
     "DEF-A, no momentum": _of_example("def_a"),
-    "PowerSGD": _around_adamw(lambda x: dj.powersgd(x, rank=1)),
-    "send_less": Contender(_send_less, rate=0.02),
-    "APAM": _asynchronous(_amsgrad, momenta=(0.9,)),
-    "master with AdamW": _asynchronous(_adamw, momenta=(0.9,)),
+    "PowerSGD": _around_adamw(lambda x: dj.powersgd(x, rank=1), momenta=MOMENTA[::-1]),
+    "send_less, ratio 16": _send_less(16),
+    "APAM": Contender(_apam, 0.25, (0.9,), step=example.apam_step),
     "master with AdamW, predicted": _of_example("apam"),
     "MLL-SGD": _of_example("mll_sgd", workers=example.HUBS),
-    "hubs with send_less": _of_example("hubs", workers=example.HUBS),
+    "hubs with send_less": Contender(example.hubs, 2, (0.5, 0.9, 0.0), example.HUBS),
+    "send_less, ratio 60": _send_less(60),
     "D-GraB": Contender(
         lambda rate, steps, _: example.d_grab(rate, steps, steps // EPOCHS),
         momenta=(None,),
@@ -126,7 +122,7 @@ class Situation(NamedTuple):
     epochs: int = 1
 
 
-_BASELINES = ALONE, ALL_REDUCE
+_BASELINES = ALL_REDUCE, ALONE
 SITUATIONS = {
     "similar": Situation(tuple(x for x in CONTENDERS if x != "D-GraB")),
     "dissimilar": Situation(

@@ -109,7 +109,7 @@ def models_sent(task: Task, contender: Contender) -> float:
         return 2.0  # a gradient to the master, and a model back
     params = nnx.as_pure(nnx.state(task.model(0), nnx.Param))
     model_bytes = sum(x.nbytes for x in jax.tree.leaves(params))
-    tx = contender.make(contender.rate, task.steps, 0.9)
+    tx = contender.make(0.01, task.steps, 0.9)
     if isinstance(contender.workers, dict):
         costs = dj.communication_costs(tx, params, axis_sizes=contender.workers)
         return costs.bytes_by_axis["hub"] / model_bytes

@@ -16,13 +16,13 @@ VOCABULARY = 256  # at most
 class AdamW(settings.RunOptions):
     """Trains a transformer with AdamW under the five papers, beside their rivals."""
 
-    seeds: int = 3
+    seeds: int = 2
     """Number of seeds; each seed sets the initial model and the order of the data."""
     data_dir: Path | None = None
     """Folder with Tiny Shakespeare; without it, the text is Python's documentation."""
-    width: int = 32
-    """Width of the model, a multiple of 16; 160 gives 640,000 parameters."""
-    steps: int = 640
+    width: int = 144
+    """Width of the model, a multiple of 16; 144 gives 520,000 parameters."""
+    steps: int = 400
     """Number of gradients per worker, a multiple of 40."""
     situations: tuple[Literal["similar", "dissimilar", "epochs"], ...] = (
         "similar",

@@ -15,7 +15,7 @@ TASK = training.Task(python_characters(256), width=16, steps=40)
 @pytest.mark.parametrize("best", [1 / 16, 1, 8])
 def test_the_search_ends_between_two_worse_rates(best):
     def loss(rate):
-        return math.nan if rate > 2 * best else abs(math.log(rate / best))
+        return math.inf if rate > 2 * best else abs(math.log(rate / best))
 
     losses = comparison.search(loss, 1.0)
     assert min(losses, key=losses.get) == best
@@ -55,7 +55,7 @@ def test_the_bytes_are_those_of_the_equations(name, models):
 @pytest.mark.parametrize("name", contenders.CONTENDERS)
 def test_each_contender_learns(name):
     situation = contenders.SITUATIONS["epochs" if name == "D-GraB" else "similar"]
-    rate = contenders.CONTENDERS[name].rate
+    rate = 0.01 * contenders.CONTENDERS[name].factor
     before = TASK.losses(TASK.model(0))["test"]
     assert training.train(TASK, situation, name, rate, 0.9, 0)["test"] < before - 0.3
 
@@ -64,12 +64,13 @@ def test_the_table_has_the_shares_of_the_best_settings(run, monkeypatch):
     def train(task, situation, name, rate, b1, seed):
         least = {"one worker": 3.0, "all-reduce": 2.0}.get(name, 2.25)
         loss = least + abs(math.log(rate / 0.04)) + (name == "gossip" and b1 != 0)
+        loss = math.nan if rate > 0.05 else loss
         return {"validation": loss, "test": loss + 0.01 * seed}
 
     monkeypatch.setattr(training, "train", train)
     monkeypatch.setattr(training, "models_sent", lambda *_: 2.0)
     folder = run("adamw", "--situations", "dissimilar", "--width", "16")
-    row = "| dissimilar | gossip | 2.260 ± 0.010 | 75 | 2 | 0.04 | 0 |"
+    row = "| dissimilar | gossip | 2.255 ± 0.007 | 75 | 2 | 0.04 | 0 |"
     assert row in (folder / "shares.md").read_text("utf-8")
 
 
