@@ -174,7 +174,7 @@ def everything(
     """All synchronous algorithms of the library, starting with the centralized one.
 
     Asynchronous algorithms apply the gradient of a single worker per iteration, whereas
-    synchronous algorithms apply one gradient of every worker. `experiments.runs.apam`
+    synchronous algorithms apply one gradient of every worker. The command `apam`
     compares the two kinds by gradients and by wall-clock time.
     """
     n = topology.num_workers

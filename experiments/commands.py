@@ -1,6 +1,7 @@
 """Command line of the experiments. To begin, run `python -m experiments papers`."""
 
 import dataclasses
+import importlib
 import shlex
 import sys
 from collections.abc import Callable, Sequence
@@ -9,60 +10,59 @@ from typing import Any
 
 import tyro
 
-from experiments import folders, report
+from experiments import folders, named_runs, report
 from experiments.errors import UsageError, check_among, renamed
-from experiments.runs import (
-    adamw,
-    apam,
+from experiments.papers import claims, first_look, successors
+from experiments.papers.adamw import options as adamw
+from experiments.papers.apam import command as apam
+from experiments.papers.d_grab import command as d_grab
+from experiments.papers.def_a import command as def_a
+from experiments.papers.detag import command as detag
+from experiments.papers.detag import synthetic
+from experiments.papers.detag.spectral_gap import command as spectral_gap
+from experiments.papers.mll_sgd import command as mll_sgd
+from experiments.quality import command as quality
+from experiments.quality import flat, pace, quick, sizes, slow_links
+from experiments.relatives import (
     async_diloco,
     beer,
-    claims,
     compare,
-    d_grab,
-    detag,
-    error_feedback,
     faults,
-    flat,
     hostile,
     language,
-    multi_level,
     one_label,
-    pace,
-    papers,
     published,
-    quality,
-    quick,
-    reproduce,
-    sizes,
-    spectral_gap,
-    successors,
-    synthetic,
-    tables,
-    worth,
 )
+from experiments.reproduce import options as reproduce
 from experiments.settings import RunOptions
 from experiments.training import provenance
+
+
+def _imported_late(module: str) -> Callable[..., Any]:
+    """Returns a module's `run`, so that other commands need not wait for nnx."""
+    return lambda *args: importlib.import_module(f"experiments.{module}").run(*args)
+
 
 # Maps each command name to its options class and its function. If the options are
 # `RunOptions`, the function also receives an output that the command line closes.
 COMMANDS: dict[str, tuple[type, Callable[..., Any]]] = {
-    "papers": (papers.Papers, papers.run),  # first, so that new users find it
+    "papers": (first_look.Papers, first_look.run),  # first, so that new users find it
     "quick": (quick.Quick, quick.run),
     "algorithms": (compare.Algorithms, compare.list_algorithms),
-    "reproduce": (reproduce.Reproduce, reproduce.run),
-    "adamw": (adamw.AdamW, adamw.run),
+    "reproduce": (reproduce.Reproduce, _imported_late("reproduce.command")),
+    "adamw": (adamw.AdamW, _imported_late("papers.adamw.comparison")),
     "apam": (apam.Apam, apam.run),
     "async-diloco": (async_diloco.AsyncDiLoCo, async_diloco.run),
     "beer": (beer.Beer, beer.run),
     "claims": (claims.Claims, claims.run),
     "compare": (compare.Compare, compare.run),
     "d-grab": (d_grab.DGraB, d_grab.run),
-    "def": (error_feedback.ErrorFeedback, error_feedback.run),
+    "def": (def_a.ErrorFeedback, def_a.run),
     "detag": (detag.DeTAG, detag.run),
     "faults": (faults.Faults, faults.run),
     "hostile": (hostile.Hostile, hostile.run),
     "language": (language.Language, language.run),
-    "mll-sgd": (multi_level.MultiLevel, multi_level.run),
+    "mll-sgd": (mll_sgd.MultiLevel, mll_sgd.run),
     "one-label": (one_label.OneLabel, one_label.run),
     "pace": (pace.Pace, pace.run),
     "published": (published.Published, published.run),
@@ -72,8 +72,8 @@ COMMANDS: dict[str, tuple[type, Callable[..., Any]]] = {
     "spectral-gap": (spectral_gap.SpectralGap, spectral_gap.run),
     "successors": (successors.Successors, successors.run),
     "synthetic": (synthetic.Synthetic, synthetic.run),
-    "tables": (tables.Tables, tables.run),
-    "worth": (worth.Worth, worth.run),
+    "tables": (named_runs.Tables, named_runs.run),
+    "worth": (slow_links.Worth, slow_links.run),
 }
 PROGRAM = "python -m experiments"
 
@@ -167,7 +167,7 @@ def _continuation(options: Any) -> str:
             words = [*words, "--out", str(options.out)]
         if not options.resume:
             words = [*words, "--resume"]
-    elif not isinstance(options, tables.Tables | reproduce.Reproduce):
+    elif not isinstance(options, named_runs.Tables | reproduce.Reproduce):
         return ""
     return f" To continue, run:\n{PROGRAM} {shlex.join(words)}"
 

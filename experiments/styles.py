@@ -65,8 +65,9 @@ BASELINES = (
 )
 FAMILIES: dict[str, tuple[str, ...]] = {
     "gossip": ("D-PSGD", "D-PSGD one-peer", "SGP one-peer", "QG-DSGDm"),
+    # In this order, the methods of DeTAG's paper do not have the color of D-PSGD.
     "gossip with bias correction": (
-        *("D2", "DSGT", "DeTAG", "DeFacto", "EXTRA", "K-GT"),
+        *("EXTRA", "D2", "DeTAG", "K-GT", "DeFacto", "DSGT"),
     ),
     "compression": ("EF-SGD", "DEF", "DEF-A", "SGD-IA", "CSER", "PowerSGD", "EF21"),
     "compressed gossip": ("CHOCO-SGD", "BEER"),

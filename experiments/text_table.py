@@ -31,9 +31,19 @@ class Table(NamedTuple):
     def markdown(self) -> str:
         """Returns the table as Markdown, with the title above and the notes below."""
         lines = [self.columns, ["---"] * len(self.columns), *self.rows]
-        text = "\n".join(f"| {' | '.join(line)} |" for line in lines)
-        parts = [f"{self.title}:", text, "\n".join(self.all_notes)]
-        return "\n\n".join(filter(None, parts)).replace("*", "\\*") + "\n"
+        text = "\n".join(map(markdown_row, lines))
+        parts = [escaped(f"{self.title}:"), text, escaped("\n".join(self.all_notes))]
+        return "\n\n".join(filter(None, parts)) + "\n"
+
+
+def markdown_row(cells: Sequence[str]) -> str:
+    """Returns one line of a table in Markdown."""
+    return escaped(f"| {' | '.join(cells)} |")
+
+
+def escaped(text: str) -> str:
+    """Keeps Markdown from reading the star of a learning rate as emphasis."""
+    return text.replace("*", "\\*")
 
 
 def show(console: Console, table: Table) -> None:

@@ -8,7 +8,7 @@ algorithm:
   host, and the overlap (see `gpu.py`). A range goes from the cheapest branches of
   conditionals to the dearest ones;
 - for TPUs, the simulated time of a step, of its transfers, and the part of this time in
-  which nothing but transfers runs (see `benchmarks/tpu/schedule.py`);
+  which nothing but transfers runs (see `benchmarks/compiled/schedule.py`);
 - the scratch memory beyond that of AdamW alone, in copies of the parameters;
 - the memory per chip, and the least possible: the parameters and the optimizer's state,
   evenly split over the chips of a worker. They exist before and after the step;
@@ -42,9 +42,9 @@ import numpy as np
 import decentral_jax as dj
 from benchmarks.compiled import gpu
 from benchmarks.compiled.algorithms import Algorithm, algorithms, between_slices, papers
+from benchmarks.compiled.chips import devices, libtpu_version
 from benchmarks.compiled.language_model import SIZES, abstract, fsdp
 from benchmarks.compiled.programs import Program, programs, size_of
-from benchmarks.tpu.chips import devices, libtpu_version
 from decentral_jax._core.wording import counted
 from experiments.errors import UsageError
 from experiments.support import command

@@ -15,10 +15,10 @@ import optax
 from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 import decentral_jax as dj
+from benchmarks.compiled.chips import MEMORY_LIMIT, chip_of
 from benchmarks.compiled.gpu import Kernels
 from benchmarks.compiled.language_model import CONTEXT
-from benchmarks.tpu.chips import MEMORY_LIMIT, chip_of
-from benchmarks.tpu.schedule import Schedule, Times
+from benchmarks.compiled.schedule import Schedule, Times
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._exchange.inner import resolve
 from decentral_jax.workers._placement import Network

@@ -16,9 +16,9 @@ import numpy as np
 from flax import nnx
 
 import decentral_jax as dj
-from experiments.adamw.contenders import SITUATIONS, example
-from experiments.adamw.training import Task
 from experiments.data.text import load_text
+from experiments.papers.adamw.contenders import SITUATIONS, example
+from experiments.papers.adamw.training import Task
 from experiments.support import command
 from experiments.support.tables import print_table
 

@@ -1,1 +1,1 @@
-"""TPU estimates: programs that are compiled for TPUs, and analyzed without one."""
+"""TPU estimates: commands that analyze programs for TPUs, with `compiled`."""

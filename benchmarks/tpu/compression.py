@@ -23,12 +23,14 @@ from pathlib import Path
 import optax
 
 import decentral_jax as dj
+from benchmarks.compiled.chips import devices, libtpu_version
 from benchmarks.compiled.language_model import SIZES, abstract
 from benchmarks.compiled.programs import (
     compiled_program,
     initial_state,
     stacked,
 )
+from benchmarks.compiled.schedule import Times
 from benchmarks.speed.compression import (
     SGD,
     print_added_times,
@@ -36,8 +38,6 @@ from benchmarks.speed.compression import (
     step,
     variants,
 )
-from benchmarks.tpu.chips import devices, libtpu_version
-from benchmarks.tpu.schedule import Times
 from decentral_jax._core.numbers import PyTree
 from experiments.support import command
 

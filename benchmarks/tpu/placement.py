@@ -23,8 +23,8 @@ import jax.numpy as jnp
 import numpy as np
 
 import decentral_jax as dj
-from benchmarks.tpu.chips import devices, libtpu_version
-from benchmarks.tpu.links import loads
+from benchmarks.compiled.chips import devices, libtpu_version
+from benchmarks.compiled.links import loads
 from decentral_jax._exchange.plans import cached_plan
 from decentral_jax.topology import AnyTopology, Topology
 from decentral_jax.workers._placement import Network

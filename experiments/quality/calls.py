@@ -19,10 +19,10 @@ import optax
 import decentral_jax as dj
 from experiments import pages, report
 from experiments.quality.data import Folders
+from experiments.quality.flat import FLAT_TASKS
 from experiments.quality.tasks import Variant
 from experiments.quality.training import trainer
 from experiments.quality.worth import less_decay
-from experiments.runs.flat import FLAT_TASKS
 from experiments.support import command
 from experiments.training.resuming import Memory
 

@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from decentral_jax._core.wording import counted
+from experiments.quality.command import Quality
 from experiments.quality.data import Folders
 from experiments.quality.tasks import RATIOS, TASKS, Method
 from experiments.quality.tuned_tasks import RATES, measured
-from experiments.runs.quality import Quality
 from experiments.support import command
 from experiments.support.tables import print_table
 

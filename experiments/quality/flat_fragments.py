@@ -20,10 +20,10 @@ import decentral_jax as dj
 from experiments import pages, report
 from experiments.quality import flat_fine_tuning
 from experiments.quality.data import Folders
+from experiments.quality.flat import FLAT_TASKS
 from experiments.quality.tasks import Task, Variant
 from experiments.quality.training import trainer
 from experiments.quality.worth import with_less_decay
-from experiments.runs.flat import FLAT_TASKS
 from experiments.support import command
 from experiments.training.resuming import Memory
 

@@ -5,9 +5,11 @@ same batch per worker, and the same steps. The worth of a run is the number of s
 workers that reach its test loss.
 """
 
+import dataclasses
 import functools
 import math
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -203,6 +205,29 @@ def measure(
     return Worths(rates, scale, losses)
 
 
+@dataclasses.dataclass
+class Options(settings.RunOptions):
+    """Options of the commands that measure a worth."""
+
+    dictionary_dir: Path = Path("/usr/share/dictd")
+    """Folder with gcide.dict.dz, from Debian's package dict-gcide."""
+
+
+def write_tables(
+    name: str,
+    comparisons: Mapping[str, Comparison],
+    options: Options,
+    output: report.Output,
+    title: str = "What the workers are worth, at the rate of their all-reduce",
+    data_dir: Path | None = None,
+) -> None:
+    """Measures the comparisons of a command, and prints and writes its two tables."""
+    folders = Folders(data_dir or Path(), options.dictionary_dir)
+    results = measure_all(name, comparisons, folders, options, output)
+    output.table("all_reduces", scales(results))
+    output.table("worth", worths(results, title))
+
+
 def measure_all(
     title: str,
     comparisons: Mapping[str, Comparison],
@@ -282,10 +307,7 @@ def scales(results: Mapping[str, Worths]) -> report.Table:
     )
 
 
-def worths(
-    results: Mapping[str, Worths],
-    title: str = "What the workers are worth, at the rate of their all-reduce",
-) -> report.Table:
+def worths(results: Mapping[str, Worths], title: str) -> report.Table:
     """Tabulates what the methods are worth."""
     rows: Sequence[tuple[str, ...]] = [
         (name, label, report.spread(losses, 3), shown_worth(losses, found.scale))

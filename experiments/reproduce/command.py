@@ -15,25 +15,14 @@ from decentral_jax.processes._agreement import on_first
 from experiments import progress, text_table
 from experiments.data import images
 from experiments.errors import UsageError, check_among
+from experiments.papers.apam.clock import train_by_the_clock
 from experiments.reproduce import figure, records
 from experiments.reproduce.batches import standardized
-from experiments.reproduce.clock import train_by_the_clock
 from experiments.reproduce.experiment import Experiment, Run
-from experiments.reproduce.papers import apam, d_grab, def_a, detag, mll_sgd
+from experiments.reproduce.options import Reproduce
+from experiments.reproduce.papers import EXPERIMENTS
 from experiments.reproduce.train import train
-from experiments.runs.reproduce import Reproduce
 from experiments.training import provenance
-
-# By paper and figure.
-EXPERIMENTS: dict[tuple[str, int | None], Callable[..., Experiment]] = {
-    ("detag", None): detag.lenet,
-    ("detag", 2): detag.lenet,
-    ("detag", 3): detag.resnet,
-    ("def", None): def_a.experiment,
-    ("d-grab", None): d_grab.experiment,
-    ("apam", None): apam.experiment,
-    ("mll-sgd", None): mll_sgd.experiment,
-}
 
 
 def run(options: Reproduce) -> figure.Results:

@@ -8,7 +8,7 @@ from collections.abc import Generator, Iterable, Mapping, Sequence
 import numpy as np
 from numpy.typing import ArrayLike
 
-from experiments.text_table import Table
+from experiments.text_table import Table, escaped, markdown_row
 from experiments.training import provenance
 
 
@@ -36,8 +36,7 @@ def print_table(
       ValueError: If a row does not have one cell per column.
     """
     print(f"\n{machine()}\n\n{title}:\n")
-    _print_row(columns)
-    _print_row(["---"] * len(columns))
+    print(*map(markdown_row, [columns, ["---"] * len(columns)]), sep="\n", flush=True)
     printed_rows = []
     try:
         for row in rows:
@@ -45,22 +44,13 @@ def print_table(
             if len(cells) != len(columns):
                 raise ValueError(f"a row needs a cell for each of {columns}: {cells}")
             printed_rows.append(cells)
-            _print_row(cells)
+            print(markdown_row(cells), flush=True)
     finally:
         # A generator may hold processes and network namespaces.
         if isinstance(rows, Generator):
             rows.close()
     if all_notes := Table(title, columns, printed_rows, notes).all_notes:
-        print("", *map(_escape, all_notes), sep="\n", flush=True)
-
-
-def _print_row(cells: Sequence[str]) -> None:
-    print(_escape(f"| {' | '.join(cells)} |"), flush=True)
-
-
-def _escape(text: str) -> str:
-    """Keeps Markdown from reading the star of a learning rate as emphasis."""
-    return text.replace("*", "\\*")
+        print("", *map(escaped, all_notes), sep="\n", flush=True)
 
 
 def print_times(

@@ -12,10 +12,10 @@ from jax.sharding import PartitionSpec as P
 
 import decentral_jax as dj
 from benchmarks.compiled.algorithms import algorithms, between_slices
+from benchmarks.compiled.chips import devices
 from benchmarks.compiled.gpu import Kernels, Work
 from benchmarks.compiled.programs import programs, size_of, stacked
-from benchmarks.tpu.chips import devices
-from benchmarks.tpu.schedule import Chip, Schedule
+from benchmarks.compiled.schedule import Chip, Schedule
 from decentral_jax.compression._planes import eighths, pack, unpack
 from decentral_jax.workers._placement import Network
 

@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from benchmarks.tpu.links import NETWORK, loads, route
+from benchmarks.compiled.links import NETWORK, loads, route
 from decentral_jax.workers._placement import Network
 from tests.support.chips import chips
 

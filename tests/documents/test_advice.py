@@ -16,10 +16,10 @@ from benchmarks.race.entrants import ALONE, CONDITIONS, ENTRANTS, SLOW_LINKS
 from decentral_jax._core import worth
 from decentral_jax.planning._ratios import LOSS_PERCENT
 from experiments.quality import calls
+from experiments.quality.flat import Flat
+from experiments.quality.slow_links import Worth
 from experiments.quality.tasks import ALL_REDUCE, RATIOS, TASKS, Method
 from experiments.quality.worth import flat_job, streaming_job
-from experiments.runs.flat import Flat
-from experiments.runs.worth import Worth
 from tests.support.pages import manual, marked, measured_rows
 
 ROOT = Path(__file__).parents[2]

@@ -16,7 +16,7 @@ import decentral_jax as dj
 from benchmarks.support import versions
 from decentral_jax import launch
 from experiments import catalog, commands, errors
-from experiments.runs.compare import Compare
+from experiments.relatives.compare import Compare
 from experiments.support import command
 from experiments.training import models
 from tests.support.pages import manual

@@ -7,7 +7,7 @@ import pytest
 
 from experiments import folders
 from experiments.errors import UsageError
-from experiments.runs.synthetic import Synthetic
+from experiments.papers.detag.synthetic import Synthetic
 from experiments.training import provenance, resuming
 
 

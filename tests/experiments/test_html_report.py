@@ -14,8 +14,8 @@ import pytest
 import decentral_jax as dj
 from experiments import catalog, html_report, styles
 from experiments.html_report import Chart, Series
+from experiments.relatives import language
 from experiments.report import Table
-from experiments.runs import language
 from tests.support import browser
 
 QUICK = ["--iterations", "24", "--evaluations", "4", "--seeds", "2", "--rates", "0.1"]

@@ -18,7 +18,8 @@ from flax import nnx
 import decentral_jax as dj
 from experiments import commands
 from experiments.data.images import Dataset, load_cifar
-from experiments.reproduce import batches, clock, command, figure, layers, train
+from experiments.papers.apam import clock
+from experiments.reproduce import batches, command, figure, layers, train
 from experiments.reproduce.experiment import Run
 from tests.support.pages import marked
 from tests.support.paths import ROOT

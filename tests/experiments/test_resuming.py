@@ -14,15 +14,12 @@ from PIL import Image
 import decentral_jax as dj
 from experiments import report
 from experiments.data import files
-from experiments.runs import (
-    compare,
-    delays,
-    herding,
-    multi_level,
-    real_time,
-    synthetic,
-)
-from experiments.training import loop, ordered, provenance, results, resuming
+from experiments.papers.apam import delays, real_time
+from experiments.papers.d_grab import herding, ordered
+from experiments.papers.detag import synthetic
+from experiments.papers.mll_sgd import command as mll_sgd
+from experiments.relatives import compare
+from experiments.training import loop, provenance, results, resuming
 
 COMPARE = "compare --iterations 24 --evaluations 2 --rates 0.1"
 COMPARE += " --algorithms all-reduce_SGD D-PSGD DSGT"
@@ -36,7 +33,7 @@ TIME = "apam --models logistic --parts speedup --workers 1 --speedup-workers 1 2
 CASES = {
     COMPARE + " --seeds 1": (results, "train_alike", 2, "compare.csv"),
     LEVELS + " --parts hierarchy --seeds 1": (
-        *(multi_level, "train", 3),
+        *(mll_sgd, "train", 3),
         "mll_sgd.csv",
     ),
     TRAINING + " --epochs 1 --rates 0.1 0.2 --seeds 2": (

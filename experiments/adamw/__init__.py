@@ -1,1 +1,0 @@
-"""The five papers and their rivals in `docs/examples/five_papers.py`, with AdamW."""

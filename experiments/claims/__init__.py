@@ -1,1 +1,0 @@
-"""The central claims of the papers, one module each, for the command `claims`."""

@@ -1,0 +1,1 @@
+"""The five papers and their rivals, in a Flax program with AdamW."""

@@ -1,0 +1,1 @@
+"""APAM: asynchronous AMSGrad."""

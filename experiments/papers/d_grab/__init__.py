@@ -1,0 +1,1 @@
+"""D-GraB: the workers choose the order of their examples together."""

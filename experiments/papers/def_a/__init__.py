@@ -1,0 +1,1 @@
+"""DEF and DEF-A: detached error feedback."""

@@ -1,0 +1,1 @@
+"""DeTAG and DeFacto: gradient tracking with accelerated gossip."""

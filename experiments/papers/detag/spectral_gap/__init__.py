@@ -1,0 +1,1 @@
+"""Iterations against the spectral gap of the graph."""

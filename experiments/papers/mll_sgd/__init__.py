@@ -1,0 +1,1 @@
+"""Multi-Level Local SGD: averages within hubs, and gossip between them."""

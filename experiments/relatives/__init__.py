@@ -1,0 +1,1 @@
+"""Experiments with algorithms other than those of the five papers."""

@@ -1,1 +1,0 @@
-"""The settings of each paper: one function that returns its `Experiment`."""

@@ -1,1 +1,0 @@
-"""The commands of `python -m experiments`: one module per paper or comparison."""
