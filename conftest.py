@@ -10,7 +10,6 @@ Compiled programs are kept in `.pytest_cache`, for other tests and for later run
 `--cache-clear` deletes them, and `-p no:cacheprovider` runs without them.
 """
 
-import functools
 import gc
 import os
 import signal
@@ -67,7 +66,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 pytest.register_assert_rewrite("tests.support")
 pytest_plugins = ["tests.support.selection"]
 # Checks of released versions run by themselves: `tests/released/check`.
-collect_ignore_glob = ["tests/released*"]
+collect_ignore = ["tests/released"]
 
 
 def pytest_configure(config):
@@ -88,30 +87,6 @@ def keep_compiled_programs(folder):
     """
     jax.config.update("jax_compilation_cache_dir", str(folder))
     jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
-
-
-def call_in_large_frame(function, /, **arguments):
-    """Calls a function so that all frames below it fit into one block of memory.
-
-    CPython keeps frames in blocks of 16 KB, and returns an empty block to the system at
-    once. JAX's deep recursion crosses the ends of blocks so often that this takes a
-    twentieth of the tests' time. For a large frame, CPython rounds the block's size up
-    to a power of two, and further frames fill the rest of it.
-    """
-    return function(**arguments)
-
-
-call_in_large_frame.__code__ = call_in_large_frame.__code__.replace(co_stacksize=2**17)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_pyfunc_call(pyfuncitem):
-    test = pyfuncitem.obj
-    pyfuncitem.obj = functools.partial(call_in_large_frame, test)
-    try:
-        return (yield)
-    finally:
-        pyfuncitem.obj = test
 
 
 def pytest_sessionfinish():

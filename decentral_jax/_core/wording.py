@@ -1,12 +1,10 @@
 """Wording of messages: counted nouns, quoted text, and hints for wrong names."""
 
 import difflib
-import functools
-import inspect
 import re
 import sys
-from collections.abc import Callable, Sequence
-from typing import Any, NoReturn
+from collections.abc import Sequence
+from typing import NoReturn
 
 # What to write in place of the names of version 0.1.
 _REPLACED = {
@@ -18,15 +16,6 @@ _REPLACED = {
     "guard_gradients": "dj.zero_nonfinite_updates",
     "independent_grab": "dj.grab or dj.pair_balance",
     "takes_part": "dj.sample_active",
-}
-_OUTER = "pass an optimizer as outer, such as optax.sgd(0.7, 0.9, nesterov=True)"
-_REPLACED_ARGUMENTS = {
-    "base": "pass that optimizer first, in place of a learning rate",
-    "inner": "its name is optimizer",
-    "learning_rate": "pass it first, without a name",
-    "momentum": "pass an optimizer first, such as optax.sgd(0.1, momentum=0.9)",
-    "outer_momentum": _OUTER,
-    "outer_rate": _OUTER,
 }
 
 # Characters that a terminal obeys, that reorder a line, that cannot be encoded, or that
@@ -84,33 +73,6 @@ def fail(module: str, name: str, names: Sequence[str]) -> NoReturn:
 def replacement(name: str) -> str:
     """Returns the end of a message that says what to write for a name of 0.1."""
     return f": use {_REPLACED[name]}." if name in _REPLACED else ""
-
-
-def explain_arguments(module: str, names: Sequence[str]) -> None:
-    """Makes functions that take an optimizer say where arguments of 0.1 belong."""
-    for name in names:
-        value = getattr(sys.modules[module], name)
-        # After a reload, they do so already.
-        if inspect.isfunction(value) and not hasattr(value, "__wrapped__"):
-            parameters = inspect.signature(value).parameters.keys()
-            if "optimizer" in parameters:
-                explained = _explained(value, _REPLACED_ARGUMENTS.keys() - parameters)
-                # Also replace it where it was defined: pickle looks for it there.
-                for place in (module, value.__module__):
-                    setattr(sys.modules[place], name, explained)
-
-
-def _explained(function: Callable[..., Any], removed: set[str]) -> Callable[..., Any]:
-    @functools.wraps(function)
-    def explained(*args: Any, **options: Any) -> Any:
-        for name in removed & options.keys():
-            raise TypeError(
-                f"{function.__name__}() has no argument {name!r}: "
-                f"{_REPLACED_ARGUMENTS[name]}."
-            )
-        return function(*args, **options)
-
-    return explained
 
 
 def _similar(name: str, names: Sequence[str]) -> list[str]:

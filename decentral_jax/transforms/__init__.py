@@ -9,7 +9,7 @@ In the equations, :math:`n` is the number of workers. :math:`x_i`, :math:`g_i`, 
 compressor.
 """
 
-from decentral_jax._core.wording import explain_arguments, suggest_names
+from decentral_jax._core.wording import suggest_names
 from decentral_jax.transforms import (
     _accumulation,
     _adaptive_momentum,
@@ -133,4 +133,3 @@ __all__ += _used_gradients.__all__
 __all__ += _weight_prediction.__all__
 
 suggest_names(__name__)
-explain_arguments(__name__, __all__)

@@ -24,7 +24,7 @@ WITH_OTHER_MODULES = ("support", "reference", "v0_1", "sites/trainers/programs")
 MODULES = [
     path.relative_to(TESTS)
     for path in sorted(TESTS.rglob("*.py"))
-    if not path.relative_to(TESTS).parts[0].startswith("released")
+    if not path.is_relative_to(TESTS / "released")
 ]
 # It also finds imports in the programs that tests hold as strings.
 IMPORT_OF_A_TEST = re.compile(

@@ -12,7 +12,7 @@ from tests.support.paths import ROOT
 
 def released_classes():
     """Yields each public class of each release, with the members that it had then."""
-    for file in sorted(ROOT.glob("tests/released_*/api.json")):
+    for file in sorted(ROOT.glob("tests/released/*/api.json")):
         for name, entry in json.loads(file.read_text("utf-8"))["names"].items():
             if isinstance(entry, dict) and entry["kind"] == "class":
                 path = name.replace("dj.", "decentral_jax.", 1)

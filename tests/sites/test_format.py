@@ -14,7 +14,7 @@ from decentral_jax.sites._periodic import _format1
 from decentral_jax.sites._runtime import _reader
 from tests.support.paths import ROOT
 
-STORED = ROOT / "tests/released_55e4256/stored"
+STORED = ROOT / "tests/released/0.2.0_55e4256/stored"
 
 
 def error_of_replay(folder):

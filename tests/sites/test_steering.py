@@ -29,7 +29,7 @@ from tests.support.sites.counting import PERIODS, SHAPE, ZEROS, Site, count_to, 
 from tests.support.sites.simulation import POLL, World
 from tests.support.sites.threads import in_threads
 
-STORED = ROOT / "tests/released_55e4256/stored"
+STORED = ROOT / "tests/released/0.2.0_55e4256/stored"
 
 
 @pytest.fixture(autouse=True)

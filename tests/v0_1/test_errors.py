@@ -1,4 +1,4 @@
-"""Errors about names and arguments of version 0.1 say what to write."""
+"""Errors about names and arguments of version 0.1 keep their types."""
 
 import inspect
 
@@ -34,19 +34,19 @@ def test_names(module, name, remedy):
 
 
 @pytest.mark.parametrize(
-    ("call", "remedy"),
+    ("call", "words"),
     [
-        (lambda: dj.d_psgd(0.1, RING, momentum=0.9), "optax.sgd(0.1, momentum=0.9)"),
-        (lambda: dj.d_psgd(None, RING, base=optax.sgd(0.1)), "that optimizer first"),
-        (lambda: dj.diloco(0.1, period=2, outer_rate=0.7), "optax.sgd(0.7, 0.9"),
-        (lambda: dj.exact_phases(inner=optax.sgd(0.1), topology=RING), "is optimizer"),
+        (lambda: dj.d_psgd(0.1, RING, momentum=0.9), "'momentum'"),
+        (lambda: dj.d_psgd(None, RING, base=optax.sgd(0.1)), "'base'"),
+        (lambda: dj.diloco(0.1, period=2, outer_rate=0.7), "'outer_rate'"),
+        (lambda: dj.exact_phases(inner=optax.sgd(0.1), topology=RING), "'inner'"),
         (lambda: dj.ef_sgd(0.1, OldCompressor()), "subclass dj.compression.Codec"),
     ],
 )
-def test_arguments(call, remedy):
+def test_arguments(call, words):
     with pytest.raises(TypeError) as raised:
         call()
-    assert remedy in str(raised.value)
+    assert words in str(raised.value)
 
 
 def test_arguments_that_are_in_use_pass():
@@ -55,7 +55,5 @@ def test_arguments_that_are_in_use_pass():
     assert tx.init(jnp.zeros(2)) is not None
 
 
-def test_algorithms_are_where_pickle_looks_for_them():
-    module = inspect.unwrap(dj.d_psgd).__globals__
-    assert module["__name__"] == dj.d_psgd.__module__
-    assert module[dj.d_psgd.__qualname__] is dj.d_psgd
+def test_editors_find_the_source_of_an_algorithm():
+    assert inspect.getsourcefile(dj.detag).endswith("_decentralized.py")
