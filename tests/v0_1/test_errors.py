@@ -56,4 +56,4 @@ def test_arguments_that_are_in_use_pass():
 
 
 def test_editors_find_the_source_of_an_algorithm():
-    assert inspect.getsourcefile(dj.detag).endswith("_decentralized.py")
+    assert inspect.getsourcefile(dj.detag).endswith("_detag.py")
