@@ -31,11 +31,9 @@ INDIFFERENT_TO_ORDER = (
 # So it is with these, if they use up their parents.
 MIXTURE = type(grain.MapDataset.mix([_ONE, _ONE]))
 # These put all records of their parents into other groups.
-REGROUPING = (
-    type(_ONE.batch(1)),
-    grain.experimental.ZipMapDataset,
-    grain.experimental.FlatMapMapDataset,
-)
+REGROUPING = type(_ONE.batch(1)), grain.experimental.FlatMapMapDataset
+# So does this, but it may pair inputs with their labels, which must move alike.
+ZIP = grain.experimental.ZipMapDataset
 # This keeps them all if it is as long as its parent, as a single shard is.
 SLICE = type(_ONE[:1])
 
@@ -79,6 +77,9 @@ def in_epoch(data: Any, epoch: int, reshuffles: bool, regroups: bool) -> Any:
         is_whole and isinstance(data, MIXTURE)
     )
     keeps_records = kind in REGROUPING or (is_whole and kind is SLICE)
+    if kind is ZIP:
+        counts = {*map(_count_shuffles, data.parents)}
+        keeps_records = len(counts) == 1 and None not in counts
     if kind is WINDOW_SHUFFLE:  # A last, smaller window reaches into the next epoch.
         keeps_records = length % getattr(data, "_window_size", 1) == 0
     reshuffles &= only_permutes or (regroups and keeps_records)
@@ -93,3 +94,13 @@ def in_epoch(data: Any, epoch: int, reshuffles: bool, regroups: bool) -> Any:
         for parent in data.parents
     )
     return _Shifted(changed, offset)
+
+
+def _count_shuffles(data: Any) -> int | None:
+    """Counts the shuffles of a pipeline, or returns None if one might not follow."""
+    if not data.parents:
+        return 0
+    if type(data) is REPEAT or type(data) not in INDIFFERENT_TO_ORDER:
+        return None
+    below = _count_shuffles(data.parents[0])
+    return None if below is None else below + (type(data) is SHUFFLE)

@@ -4,6 +4,7 @@ import json
 import tarfile
 from pathlib import Path
 
+import grain
 import numpy as np
 import pytest
 
@@ -64,6 +65,36 @@ def test_a_run_keeps_its_place(name, version, tmp_path):
         assert_whole_passes(rest[-COUNT:], data)
     else:
         assert_whole_passes(seen + rest, data)
+
+
+class Labels(grain.MapDataset):
+    def __len__(self):
+        return len(self._parent)
+
+    def __getitem__(self, index):
+        return self._parent[index]
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("shuffles", [1, 2])
+@pytest.mark.parametrize(
+    "labels_of",
+    [
+        lambda x: x.map(int),
+        lambda x: x.map_with_index(lambda _, label: label),
+        lambda x: x.repeat(1, reseed_each_epoch=False),
+        lambda x: grain.MapDataset.source([*x]),
+        Labels,
+    ],
+)
+def test_a_zip_keeps_inputs_with_their_labels(labels_of, shuffles):
+    inputs = grain.MapDataset.range(COUNT).shuffle(seed=1)
+    branches = [inputs, labels_of(inputs)]
+    if shuffles == 2:
+        branches = [x.shuffle(seed=2) for x in branches]
+    data = grain.experimental.ZipMapDataset(branches).map(np.array)
+    seen = Examples.of(data).batch(np.arange(EPOCHS * COUNT), Order("", True, True))
+    np.testing.assert_array_equal(*seen.T)
 
 
 @pytest.mark.quick
