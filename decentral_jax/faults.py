@@ -99,7 +99,7 @@ def zero_nonfinite_updates() -> optax.GradientTransformationExtraArgs:
         # There are no leaves if, for example, optax.masked masks all of them.
         if not jax.tree.leaves(updates):
             return updates, state
-        good = all_finite(updates, params)
+        good = all_finite(updates)
         updates = jax.tree.map(lambda g: jnp.where(good, g, jnp.zeros_like(g)), updates)
         refused = jnp.where(good, state.refused, optax.safe_increment(state.refused))
         return updates, ZeroNonfiniteState(refused)

@@ -156,11 +156,9 @@ class BoundAxis:
         """Marks arrays as different on each worker for `shard_map(check_vma=True)`."""
         return varying_along(jax.tree.map(jnp.asarray, tree), self.mesh)
 
-    def model_axes(
-        self, tree: PyTree, params: PyTree = None, shared: jax.Array | None = None
-    ) -> Axes:
+    def model_axes(self, tree: PyTree, shared: jax.Array | None = None) -> Axes:
         """Returns the axes of a user's `shard_map` that split a worker's leaves."""
-        axes = model_axes(tree, params, shared, self.mesh)
+        axes = model_axes(tree, shared, self.mesh)
         if axes & set(self.mesh):
             raise ValueError(
                 f"axis_name={self.name!r} runs over workers, but dj.mesh_axes names it "

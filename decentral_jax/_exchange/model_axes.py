@@ -96,7 +96,6 @@ def named_model_axes() -> Axes | None:
 
 def model_axes(
     tree: PyTree,
-    params: PyTree = None,
     shared: jax.Array | None = None,
     worker_axes: Iterable[str] = ("workers",),
 ) -> Axes:
@@ -105,7 +104,7 @@ def model_axes(
     Outside `mesh_axes`, released programs rely on a guess, for which the other
     arguments are. It takes the axes along which some leaves vary, but not all, and
     those along which the leaves vary, but not `shared`, an array of the state. An axis
-    splits no model if it holds workers, or if none of the `params` varies along it.
+    splits no model if it holds workers.
     """
     if (named := named_model_axes()) is not None:
         return named & varying_axes(tree)
@@ -113,8 +112,6 @@ def model_axes(
     axes = frozenset().union(*(kind ^ kinds[0] for kind in kinds))
     if shared is not None:
         axes |= varying_axes(tree) - varying_axes(shared)
-    if params is not None:
-        axes &= varying_axes(params)
     return axes - set(worker_axes)
 
 

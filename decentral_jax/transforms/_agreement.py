@@ -109,7 +109,7 @@ def measure_agreement(
         scaled = partial(for_squared_norm, "The agreement of dj.measure_agreement")
         trees = scaled(updates), list(map(scaled, residuals)), scaled(mean)
         axis = WorkerAxis.bind(axis_name)
-        axes = axis.model_axes(updates, params, state.agreement)
+        axes = axis.model_axes(updates, state.agreement)
         norms = jnp.stack([_squared_norm(x, dtype) for x in counted_once(trees, axes)])
         norms = model_sum(sum_over_parts(norms), axes)
         if worker_share is None:

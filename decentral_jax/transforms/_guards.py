@@ -37,7 +37,7 @@ def guarded(
         count = len(jax.tree.leaves(updates))
         if not (count and _findings_of_guards(state)):
             return algorithm.update(updates, state, params, **extra_args)
-        is_finite = all_finite(updates, params)
+        is_finite = all_finite(updates)
         updates = _replaced_unless([is_finite] * count, updates, 0)
         if alike is not None:
             is_finite = average(is_finite, alike) == 1

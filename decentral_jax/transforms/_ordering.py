@@ -157,7 +157,7 @@ def ordering(
         # Let the method place this step's examples in the next epoch's order.
         position = axis.unvmap(state.position)
         epoch = axis.unvmap(state.epoch)
-        model_axes = axis.model_axes(updates, params, state.order)
+        model_axes = axis.model_axes(updates, state.order)
         step = Step(epoch, position, state.order, leaves, axis, model_axes)
         following, sums = place(step, state.following, state.balance)
         # Inf or NaN would remain in the sums until the end of the epoch.

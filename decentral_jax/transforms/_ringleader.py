@@ -117,8 +117,7 @@ def ringleader(
 
         # Those who are already in the next round wait for the others.
         steps = (counts[row] > 0).all()
-        axes = model_axes(updates, params)
-        mean = shared_like(unravel(total[row] / n), updates, axes)
+        mean = shared_like(unravel(total[row] / n), updates, model_axes(updates))
         step, new = inner.update(mean, state.inner, params, **extra_args)
         nothing = jax.tree.map(jnp.zeros_like, step), state.inner
         step, new = optax.tree.where(steps, (step, new), nothing)

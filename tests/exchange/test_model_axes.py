@@ -99,14 +99,16 @@ def test_an_inner_name_keeps_the_outer_model_axis():
     np.testing.assert_allclose(found, unsplit(dj.consensus_distance), rtol=1e-6)
 
 
-def test_an_axis_that_splits_no_parameter_is_no_model_axis():
+def test_devices_that_share_all_parameters_share_their_order_unless_they_are_runs():
     tx = dj.d_grab(8, 4)
 
     def run(grads):
         params = [np.zeros(3, "float32")] * 2
         return tx.update(grads, tx.init(params), params)[1].order
 
-    found = on_mesh(run, SPLIT, out_specs=P("workers", "model"))
+    np.testing.assert_array_equal(on_mesh(run, SPLIT), unsplit(run))
+    runs = dj.mesh_axes(runs="model")(run)
+    found = on_mesh(runs, SPLIT, out_specs=P("workers", "model"))
     alone = [unsplit(run, x) for x in np.split(GRADIENTS, 2, -1)]
     np.testing.assert_array_equal(found, np.concatenate(alone, 1))
 
