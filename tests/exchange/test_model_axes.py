@@ -103,7 +103,7 @@ def test_devices_that_share_all_parameters_share_their_order_unless_they_are_run
     tx = dj.d_grab(8, 4)
 
     def run(grads):
-        params = [np.zeros(3, "float32")] * 2
+        params = [np.zeros(x.shape[1:], "float32") for x in grads]
         return tx.update(grads, tx.init(params), params)[1].order
 
     np.testing.assert_array_equal(on_mesh(run, SPLIT), unsplit(run))
