@@ -18,6 +18,7 @@ os.environ["MPLBACKEND"] = "Agg"
 import fields
 import generate
 import jax
+import linked_files
 import optax
 from docutils import nodes
 from docutils.utils.math import MathError
@@ -162,16 +163,6 @@ def link_names(app, doctree):
         link += node
 
 
-def link_notes(app, name, source):
-    """Offers Markdown files outside the manual as files, since they are no pages."""
-
-    def link(match):
-        target = ((DOCS / name).parent / match[1]).resolve()
-        return match[0] if target.is_relative_to(DOCS) else f"](path:{match[1]})"
-
-    source[0] = re.sub(r"\]\((\.\./[\w./]+\.md)\)", link, source[0])
-
-
 def link_images(app, doctree):
     """Makes Sphinx link images to their files, so that small print can be enlarged."""
     for node in doctree.findall(nodes.image):
@@ -222,15 +213,16 @@ def name_types(app, kind, name, obj, options, arguments, returned):
 
 
 def setup(app):
-    """Writes the API pages, and connects the functions above."""
+    """Writes the generated pages, and connects the functions above."""
     generate.write_api_pages(DOCS / "_generated")
+    linked_files.write_pages()
     app.add_html_math_renderer("mathml", (visit_math, None), (visit_math_block, None))
     app.connect("autodoc-process-docstring", hide_colon, priority=400)
     app.connect("autodoc-process-docstring", show_colon, priority=600)
     app.connect("autodoc-process-docstring", fields.list_fields, priority=400)
     app.connect("autodoc-skip-member", fields.skip_field)
     app.connect("autodoc-process-signature", name_types)
-    app.connect("source-read", link_notes)
+    app.connect("source-read", linked_files.link_pages)
     app.connect("doctree-read", link_names)
     app.connect("doctree-read", link_images)
     app.connect("doctree-read", join_deviations)

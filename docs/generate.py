@@ -4,6 +4,7 @@ After a change, `python docs/generate.py` updates them in the repository, so tha
 hosts show them, too. `drawings.py` has the pictures. A build writes the API pages.
 """
 
+import functools
 import inspect
 import math
 import re
@@ -21,6 +22,8 @@ import decentral_jax as dj
 
 # The experiments are in the checkout, and not installed.
 sys.path.append(str(Path(__file__).resolve().parents[1]))
+import reproductions
+
 from experiments.pages import rows_of
 
 DOCS = Path(__file__).resolve().parent
@@ -299,6 +302,15 @@ TABLES = {
     "replaced": replaced,
     "compressors": compressors,
     "topologies": topologies,
+    **{x: functools.partial(reproductions.table, x) for x in reproductions.SHOWN},
+}
+# These calls have one page of the API, and are left out of the others.
+PAPERS = {
+    "DeTAG and DeFacto": ("detag", "defacto"),
+    "DEF and DEF-A": ("detached_sgd",),
+    "D-GraB": ("d_grab", "next_examples"),
+    "APAM": ("apam", "amsgrad", "asynchronous", "weight_prediction"),
+    "Multi-Level Local SGD": ("mll_sgd",),
 }
 
 
@@ -309,6 +321,11 @@ def write_api_pages(folder: Path) -> None:
     for package in (*packages, dj.data, dj.metrics):
         name = package.__name__.rpartition(".")[2]
         (folder / f"api_{name}.md").write_text(api_page(package))
+    lines = []
+    for paper, names in PAPERS.items():
+        functions = (f".. autofunction:: decentral_jax.{name}" for name in names)
+        lines += [f"## {paper}", "", "```{eval-rst}", *functions, "```", ""]
+    (folder / "api_papers.md").write_text("\n".join(lines))
 
 
 def api_page(package: ModuleType) -> str:
@@ -316,9 +333,10 @@ def api_page(package: ModuleType) -> str:
     # Show algorithms and transformations by their names in `dj`.
     shown_as = dj if package in (dj.algorithms, dj.transforms) else package
     modules: dict[str, list[str]] = {package.__name__: []}
+    left_out = {"AnyTopology"}.union(*PAPERS.values())
     # The algorithm that most readers look for comes first.
     for name in sorted(package.__all__, key=lambda name: name != "send_less"):
-        if not callable(getattr(package, name)) or name == "AnyTopology":
+        if not callable(getattr(package, name)) or name in left_out:
             continue
         modules.setdefault(getattr(package, name).__module__, []).append(name)
     lines = ["```{eval-rst}", f".. automodule:: {package.__name__}", "   :no-members:"]
@@ -345,3 +363,4 @@ if __name__ == "__main__":
     for page in DOCS.rglob("*.md"):
         page.write_text(updated(page.read_text("utf-8")), "utf-8")
     draw_all(DOCS / "images/drawn")
+    reproductions.draw_all(DOCS / "images")

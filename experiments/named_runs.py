@@ -61,16 +61,18 @@ RUNS = {
     "claims-d-grab": _claims("d-grab", "d_grab.png"),
     "adamw": Run(f"adamw --data-dir {FOLDER}", ("shares",)),
     "compare": Run("compare", ("compare",), (("compare.png", "compare.png"),)),
-    "detag": Run("detag --evaluations 40"),
+    "detag": Run("detag --evaluations 40", ("equal_bytes",)),
     "detag-mnist": Run(
         f"detag --dataset mnist --data-dir {FOLDER} --examples 4000 --iterations 2000 "
         "--seeds 3 --rates 0.0125 0.025 0.05 0.1 0.2 --fractions 0 --kappas 0.01 1 "
-        "--rounds 1 2 4 8"
+        "--rounds 1 2 4 8",
+        ("equal_bytes",),
     ),
     "detag-lenet": Run(
         f"detag --dataset mnist --model lenet --data-dir {FOLDER} --examples 4000 "
         "--iterations 2000 --evaluations 4 --seeds 3 --rates 0.01 0.02 0.04 0.08 "
-        "--fractions 0 --kappas 0.01 --rounds 2 4"
+        "--fractions 0 --kappas 0.01 --rounds 2 4",
+        ("equal_bytes",),
     ),
     "spectral-gap": Run(
         "spectral-gap", ("slopes",), (("spectral_gap.png", "spectral_gap.png"),)
@@ -87,29 +89,39 @@ RUNS = {
     "hostile": Run("hostile", ("summary",)),
     "language": Run(
         f"language --text shakespeare --data-dir {FOLDER} "
-        "--rates 0.0025 0.005 0.01 0.02 0.04"
+        "--rates 0.0025 0.005 0.01 0.02 0.04",
+        ("language",),
     ),
     "language-wikitext2": Run(
         f"language --text wikitext2 --data-dir {FOLDER} --vocabulary 1000 "
-        "--rates 0.0025 0.005 0.01 0.02 0.04 0.08"
+        "--rates 0.0025 0.005 0.01 0.02 0.04 0.08",
+        ("language",),
     ),
     "mll-mnist": Run(
         f"mll-sgd --dataset mnist --data-dir {FOLDER} --parts hierarchy rates "
-        "--steps-per-tick 2 --batch-size 40 --evaluations 200"
+        "--steps-per-tick 2 --batch-size 40 --evaluations 200",
+        ("hierarchy",),
     ),
-    "equitopo": Run(f"published --data-dir {FOLDER} --studies equitopo --seeds 3"),
-    "federated": Run(f"published --data-dir {FOLDER} --studies federated --seeds 1"),
+    "equitopo": Run(
+        f"published --data-dir {FOLDER} --studies equitopo --seeds 3", ("equitopo",)
+    ),
+    "federated": Run(
+        f"published --data-dir {FOLDER} --studies federated --seeds 1", ("federated",)
+    ),
     "one-label": Run(f"published --data-dir {FOLDER} --studies one-label --seeds 2"),
     "one-label-causes": Run(
         f"one-label --data-dir {FOLDER} --seeds 8", ("one-label-causes",)
     ),
-    "beer-mnist": Run(f"published --data-dir {FOLDER} --studies beer --seeds 1"),
+    "beer-mnist": Run(
+        f"published --data-dir {FOLDER} --studies beer --seeds 1", ("beer",)
+    ),
     "apam-mnist": Run(f"published --data-dir {FOLDER} --studies apam --seeds 1"),
-    "successors": Run(f"successors --data-dir {FOLDER}"),
-    "herding": Run("d-grab --parts herding --draws 5"),
+    "successors": Run(f"successors --data-dir {FOLDER}", ("successors",)),
+    "herding": Run("d-grab --parts herding --draws 5", ("herding",)),
     "order-logistic-digits": Run(
         f"{_TRAINING} logistic --workers 4 16 64 --epochs 30 "
-        "--rates 0.05 0.1 0.2 0.4 0.8 1.6 3.2 6.4"
+        "--rates 0.05 0.1 0.2 0.4 0.8 1.6 3.2 6.4",
+        ("logistic_digits",),
     ),
     "order-successor": Run(
         f"{_TRAINING} logistic --workers 1 4 16 --epochs 30 --methods D-GraB KH-SGD "
@@ -117,7 +129,8 @@ RUNS = {
     ),
     "order-logistic-a9a": Run(
         f"{_TRAINING} logistic --source a9a --data-dir {FOLDER} --workers 4 16 64 "
-        "--epochs 10 --rates 0.0016 0.003 0.006 0.0125 0.025 0.05 0.1 0.2 0.4 0.8"
+        "--epochs 10 --rates 0.0016 0.003 0.006 0.0125 0.025 0.05 0.1 0.2 0.4 0.8",
+        ("logistic_a9a",),
     ),
     "order-qnli": Run(
         f"{_TRAINING} logistic --source qnli --data-dir {FOLDER} --hold-out 0.2 "
@@ -126,7 +139,8 @@ RUNS = {
     ),
     "order-forecast": Run(
         f"{_TRAINING} forecast --data-dir {FOLDER} --workers 4 16 64 --epochs 20 "
-        "--rates 0.04 0.08 0.16 0.32 0.64 1.28 2.56 5.12"
+        "--rates 0.04 0.08 0.16 0.32 0.64 1.28 2.56 5.12",
+        ("forecast_m4",),
     ),
     "order-lstm": Run(
         f"{_TRAINING} lstm --examples 640 --epochs 8 --rates 0.5 1 2 4 8 --workers 4"
@@ -137,11 +151,13 @@ RUNS = {
     ),
     "order-lstm-wikitext2": Run(
         f"{_LONGER} lstm --source wikitext2 --examples 2048 --workers 4 16 64 "
-        "--epochs 30 --rates 0.5 1 2 4"
+        "--epochs 30 --rates 0.5 1 2 4",
+        ("lstm_wikitext2",),
     ),
     "order-transformer": Run(
         f"{_LONGER} transformer --source wikitext2 --examples 2048 --workers 4 16 "
-        "--epochs 12 --rates 0.05 0.1 0.2 0.4"
+        "--epochs 12 --rates 0.05 0.1 0.2 0.4",
+        ("transformer_wikitext2",),
     ),
     "order-cifar10": Run(
         f"{_LONGER} lenet --source cifar10 --workers 4 16 --epochs 12 "
@@ -155,7 +171,7 @@ RUNS = {
     "delay-lenet": Run(
         f"{_DELAY} lenet --rate 0.001 --iterations 6000 --evaluations 30"
     ),
-    "async-diloco": Run("async-diloco --measurements 5"),
+    "async-diloco": Run("async-diloco --measurements 5", ("async_diloco",)),
 }
 
 

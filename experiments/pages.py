@@ -9,12 +9,14 @@ Or else it is a raw table, which the pages only link: the CSV file with its name
 folder `RAW`, such as "flat/worth.csv". Its other lines begin with "#".
 """
 
+import itertools
 import re
 from pathlib import Path
 
 from decentral_jax._core.text_files import csv_line, csv_rows, without_apostrophe
 from experiments.errors import UsageError
 from experiments.limits import read_result
+from experiments.text_table import Table, escaped
 
 RAW = "../experiments/tables"  # from the folder of the documentation
 
@@ -32,7 +34,7 @@ def rows_of(docs: Path, name: str) -> list[list[str]]:
     text = shown_table(docs, name)
     if not _raw_file(docs, name).exists():
         text = as_csv(text)
-    _, *rows = csv_rows(x for x in text.splitlines() if not x.startswith("#"))
+    _, *rows = csv_rows(x for x in text.splitlines() if not _is_comment(x))
     return [[*map(without_apostrophe, row)] for row in rows]
 
 
@@ -45,6 +47,22 @@ def as_csv(markdown: str) -> str:
         elif line and not line.startswith("|"):
             lines.append(f"# {line}")
     return "".join(f"{line.rstrip()}\n" for line in lines)
+
+
+def as_markdown(text: str) -> str:
+    """Converts a raw table, with its comments as the paragraphs around it."""
+    paragraphs = []
+    for is_comment, lines in itertools.groupby(text.splitlines(), _is_comment):
+        if is_comment:
+            paragraphs += [escaped(line.removeprefix("# ")) for line in lines]
+        else:
+            head, *rows = ([*map(without_apostrophe, x)] for x in csv_rows(lines))
+            paragraphs.append(Table("", head, rows).grid())
+    return "\n\n".join(paragraphs) + "\n"
+
+
+def _is_comment(line: str) -> bool:
+    return line.startswith("#")
 
 
 def write_table(docs: Path, name: str, file: Path, command: str) -> None:

@@ -28,11 +28,15 @@ class Table(NamedTuple):
         marked = any("*" in cell for row in self.rows for cell in row)
         return [*self.notes, *([EDGE] if marked else [])]
 
+    def grid(self) -> str:
+        """Returns the head and the rows as Markdown."""
+        lines = [self.columns, ["---"] * len(self.columns), *self.rows]
+        return "\n".join(map(markdown_row, lines))
+
     def markdown(self) -> str:
         """Returns the table as Markdown, with the title above and the notes below."""
-        lines = [self.columns, ["---"] * len(self.columns), *self.rows]
-        text = "\n".join(map(markdown_row, lines))
-        parts = [escaped(f"{self.title}:"), text, escaped("\n".join(self.all_notes))]
+        notes = "\n".join(self.all_notes)
+        parts = [escaped(f"{self.title}:"), self.grid(), escaped(notes)]
         return "\n\n".join(filter(None, parts)) + "\n"
 
 

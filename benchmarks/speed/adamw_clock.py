@@ -25,7 +25,7 @@ from experiments.support.tables import print_table
 STEPS = 640  # of the synchronous runs
 # Multiples of the time per gradient.
 SPEEDS = {"equal": [1] * 8, "two are 3 times slower": [1] * 6 + [3] * 2}
-# As `python -m experiments adamw` finds them.
+# As `python -m experiments adamw --width 32 --steps 640` finds them.
 RATE = 0.01
 TUNED_B1 = 0.5
 MASTER_RATE = RATE * example.METHODS["apam"][1]

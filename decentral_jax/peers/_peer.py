@@ -51,7 +51,7 @@ class Peer:
     behind copies a neighbor's model and step. If the environment variable
     `DECENTRAL_JAX_KEY` holds a secret key, the peer encrypts its messages, and answers
     only peers with the same key. :doc:`/peers` has a whole program, and
-    the package's `peers/README.md` has the rules for waiting and restarts, and the
+    :doc:`/reference/peers_protocol` has the rules for waiting and restarts, and the
     equations with `compressor` and `outer`.
 
     Args:
@@ -305,8 +305,8 @@ class Peer:
         each neighbor that is not in `Peer.ignored`, until that neighbor calls `finish`
         too or disconnects. All finite models count equally, and are neither compressed
         nor clipped. Peers that stay connected get the same result, bit for bit. If the
-        mean lacks a model, a warning is logged. `peers/README.md` says what
-        failures during this call can change.
+        mean lacks a model, a warning is logged. :doc:`/reference/peers_protocol` says
+        what failures during this call can change.
         """
         self._check_open()
         own, is_sound = self._models.pack(params)
@@ -361,7 +361,7 @@ class Peer:
 
         Args:
           timeout: Maximum number of seconds to wait. With None, the peer gives up only
-            on neighbors that stay silent; see `peers/README.md`.
+            on neighbors that stay silent; see :doc:`/reference/peers_protocol`.
         """
         with self._transport.protocol() as protocol:
             protocol.ignored = frozenset(self.ignored)
@@ -560,8 +560,8 @@ class Pending:
 
         The method waits until the neighbors' models are as recent as `staleness`
         requires, and leaves out those that are still missing when the wait ends.
-        `peers/README.md` has the exact limits. Calling it again returns the same
-        result.
+        :doc:`/reference/peers_protocol` has the exact limits. Calling it again returns
+        the same result.
 
         Args:
           timeout: Maximum number of seconds to wait in total. With None, the method

@@ -88,8 +88,8 @@ def replay(
     models the peer used.
 
     In round `k` of the trace, give worker `i` the batch that peer `i` used in step
-    `trace.steps[k, i]`. `peers/README.md` explains the rounds, what a replay
-    costs, and when it differs from the real run.
+    `trace.steps[k, i]`. :doc:`/reference/peers_protocol` explains the rounds, what a
+    replay costs, and when it differs from the real run.
 
     Args:
       optimizer: The optimizer with which the peers computed their updates.

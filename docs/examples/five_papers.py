@@ -1,6 +1,6 @@
 """A transformer learns a text with AdamW, and a flag chooses among the five papers.
 
-python five_papers.py --method detag --text input.txt --width 64
+python five_papers.py --method detag --text input.txt --width 144 --rate 0.005
 """
 
 import argparse
@@ -129,7 +129,7 @@ def mll_sgd(rate, steps):
     return dj.mll_sgd(clipped(adamw(rate, steps)), ring, tau=8, q=4)
 
 
-def hubs(rate, steps, b1=0.9):
+def hubs(rate, steps, b1=0.5):
     """In place of MLL-SGD: hubs average their gradients, and send little to others."""
     optimizer = adamw(rate, steps, b1)
     between = dj.send_less(optimizer, ratio=60, num_steps=steps, axis_name="hub")
@@ -162,7 +162,7 @@ METHODS = {
     "d_grab": (d_grab, 1, d_grab_step),
     "apam": (apam, 0.25, apam_step),
     "mll_sgd": (mll_sgd, 1, train_step),
-    "hubs": (hubs, 2, train_step),
+    "hubs": (hubs, 1, train_step),
 }
 
 

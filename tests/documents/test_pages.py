@@ -54,6 +54,20 @@ def test_links_lead_somewhere(page):
             assert anchor in anchors(target), link
 
 
+def test_the_manual_links_no_text_outside_of_it():
+    """Sphinx would offer that as a download."""
+    for page in (ROOT / x for x in PAGES if x.startswith("docs/")):
+        for path in re.findall(r"\]\(([\w./-]+\.md)[)#]", page.read_text("utf-8")):
+            assert (page.parent / path).resolve().is_relative_to(ROOT / "docs"), page
+
+
+def test_the_pages_of_the_papers_have_one_order():
+    for paper in "detag", "def", "d_grab", "apam", "mll_sgd":
+        text = (ROOT / f"docs/papers/{paper}.md").read_text("utf-8")
+        order = ["The call", "Evidence", "The equations", "Verdicts and limits"]
+        assert re.findall(r"^## (.*)", text, re.M) == order
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=str)
 def test_pages_show_their_programs(page, monkeypatch):

@@ -116,7 +116,7 @@ def test_page(tmp_path):
     low = first["series"][0]["y"]["train loss"][1]
     # Numbers have six digits, and JSON has no NaN.
     assert low[2:5] == [0.333333, None, 0.2]
-    assert [one["marker"] for one in first["series"]] == ["triangle-up", "cross"]
+    assert [one["marker"] for one in first["series"]] == ["triangle-down", "cross"]
     assert '<h2 id="chart-1">Second &lt;i&gt;</h2>' in text
     assert "x --out &#x27;a &lt;b&gt;&#x27;" in text
     for name, value in (

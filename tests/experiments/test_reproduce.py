@@ -1,10 +1,9 @@
 """The program behind `python -m experiments reproduce`, on generated images."""
 
 import dataclasses
+import importlib
 import json
 import os
-import re
-import shlex
 import signal
 import subprocess
 import sys
@@ -21,7 +20,8 @@ from experiments.data.images import Dataset, load_cifar
 from experiments.papers.apam import clock
 from experiments.reproduce import batches, command, figure, layers, train
 from experiments.reproduce.experiment import Run
-from tests.support.pages import marked
+from experiments.reproduce.papers import EXPERIMENTS
+from tests.support.pages import manual
 from tests.support.paths import ROOT
 from tests.support.waiting import LONGEST_WAIT
 
@@ -183,19 +183,24 @@ def test_the_table_has_the_best_rate_that_does_not_diverge():
     ]
 
 
-@pytest.mark.parametrize("paper", ["d-grab", "detag", "def", "apam", "mll-sgd"])
-def test_the_pages_show_the_stored_runs(paper):
-    page = (ROOT / f"docs/papers/{paper.replace('-', '_')}.md").read_text("utf-8")
-    words = re.search(r"^`python -m experiments (reproduce .*)`$", page, re.M)[1]
-    options = commands.parse(shlex.split(words))
-    experiment, results = command.experiment_of(options), {}
-    for path in (ROOT / "experiments/tables/reproduce" / paper).glob("*.json"):
-        record = json.loads(path.read_text())
-        if record["steps"] == experiment.steps and record["seed"] < options.seeds:
-            by_rate = results.setdefault(record["method"], {})
-            by_rate.setdefault(record["rate"], []).append(record["curve"])
-    table = figure.table(experiment, results, "").markdown().split("\n\n")[1]
-    assert set(table.splitlines()) == set(marked(f"reproduce-{paper}").splitlines())
+@pytest.mark.parametrize("make", EXPERIMENTS.values(), ids=map(str, EXPERIMENTS))
+def test_a_method_has_its_own_color_which_its_published_value_shares(make):
+    experiment = make()
+    curve = [{"step": 1, "train loss": 1.0, "test accuracy": 50.0}]
+    results = {name: {0.1: [curve]} for name in experiment.methods}
+    for ax in figure.draw(experiment, results, 50_000).axes:
+        colors = [line.get_color() for line in ax.lines[: 2 * len(results)]]
+        assert colors[::2] == colors[1::2]
+        assert len(set(colors)) == len(results)
+
+
+def test_pages_show_published_values_only_beside_the_published_size(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "docs")
+    reproductions = importlib.import_module("reproductions")
+    for name, shown in reproductions.SHOWN.items():
+        table = reproductions.table(name)
+        assert table in manual(), "run python docs/generate.py"
+        assert ("| published" in table) == ("--steps" not in shown.arguments)
 
 
 def test_bad_options_and_data_get_a_remedy(fails, data_dir):
