@@ -128,7 +128,7 @@ def installs(command):
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
     known = {Requirement(r).name for extra in extras.values() for r in extra}
-    elsewhere = (".github/workflows/ci.yml", ".pre-commit-config.yaml")
+    elsewhere = (".ci/run", ".pre-commit-config.yaml")
     text = "".join((ROOT / name).read_text() for name in elsewhere)
     for word in shlex.split(command.partition("pip install")[2]):
         if word == "-e":
@@ -142,18 +142,23 @@ def installs(command):
 
 def in_ci(command):
     """CI runs the same command, possibly with more options."""
-    text = (ROOT / ".github" / "workflows" / "ci.yml").read_text()
-    for line in re.findall(r"run: (.+)", text):
-        words = iter(shlex.split(line))
+    lines = (ROOT / ".ci" / "run").read_text().splitlines()
+    for words in (iter(line.split()) for line in lines):
         if all(word in words for word in shlex.split(command)):
             return
-    raise AssertionError("no command in .github/workflows/ci.yml contains its words")
+    raise AssertionError("no command in .ci/run contains its words")
+
+
+def has_steps(command):
+    """`.ci/run` has the steps that the command names."""
+    for step in shlex.split(command)[1:]:
+        assert f"\nstep_{step}() {{" in (ROOT / ".ci" / "run").read_text()
 
 
 def installs_as_ci(command):
     """CI installs the same packages from conda-forge."""
     packages = command.partition("-c conda-forge ")[2]
-    assert f"  {packages}\n" in (ROOT / ".ci" / "run").read_text()
+    assert f" {packages}\n" in (ROOT / ".ci" / "run").read_text()
 
 
 def is_set(command):
@@ -234,6 +239,7 @@ COVERED = {
     r"export DECENTRAL_JAX_PEERS=.*": [f"{RECIPES}peers_by_address"],
     r"DECENTRAL_JAX_PEER=0 python peers\.py": [f"{RECIPES}peers_by_address"],
     r"export .*": [is_set],
+    r"\.ci/run .*": [has_steps],
     r"pre-commit install": ["writes a hook into the checkout's Git folder"],
 }
 
@@ -257,6 +263,19 @@ def check(page, command):
 @pytest.mark.parametrize("command", COMMANDS)
 def test_every_command_is_covered(command):
     check(COMMANDS[command], command)
+
+
+def test_the_workflow_calls_every_step_of_the_script():
+    steps = re.findall(r"^step_(\w+)\(\)", (ROOT / ".ci/run").read_text(), re.M)
+    workflow = (ROOT / ".github/workflows/ci.yml").read_text()
+    called = re.findall(r"\w+", "".join(re.findall(r"step: \[[^]]*\]", workflow)))
+    assert set(called) - {"step"} == set(steps)
+    assert re.findall("run: (.*)", workflow) == [".ci/run ${{ matrix.step }}"] * 2
+
+
+def test_the_experiments_readme_has_every_command():
+    listed = re.findall(r"^\| `([\w-]+)` \|", PAGES["experiments/README.md"], re.M)
+    assert sorted(listed) == sorted(cli.COMMANDS)
 
 
 def test_every_entry_covers_a_command():
@@ -316,6 +335,7 @@ make all  # twice
         "python -m sphinx -b latex docs docs/_build/html",
         "export XLA_FLAGS=--xla_force_host_platform_device_count=9",
         "sbatch slurm.sh 3",
+        ".ci/run lnit",
     ],
 )
 def test_wrong_commands_fail(wrong):
