@@ -34,8 +34,12 @@ SHOWN = {
     "def_vgg": Shown(f"def {_NARROW} 1950 --evaluations 3"),
     "d_grab_lenet": Shown("d-grab --seeds 2"),
     "apam_all_cnn": Shown(f"apam {_NARROW} 5000 --evaluations 5"),
-    "apam_authors_rate": Shown(f"apam {_NARROW} 5000 --evaluations 5", False, False),
-    "apam_threads": Shown(f"apam --clock {_NARROW} 1500 --evaluations 3", False),
+    "apam_authors_rate": Shown(
+        f"apam {_NARROW} 5000 --evaluations 5", has_picture=False, is_tuned=False
+    ),
+    "apam_threads": Shown(
+        f"apam --clock {_NARROW} 1500 --evaluations 3", has_picture=False
+    ),
     "mll_sgd_resnet": Shown(f"mll-sgd {_NARROW} 384 --batch-size 1600 --evaluations 2"),
 }
 
@@ -94,15 +98,15 @@ def table(name: str) -> str:
     ]:
         note += f" Learning rates tried for {'; '.join(tried)}."
     shown = figure.table(experiment, results, note)
-    _, guesses, *others = shown.all_notes
-    # A page has the guesses once, below its picture.
-    notes = " ".join([note, *[guesses] * SHOWN[name].has_picture, *others])
+    notes = shown.all_notes
+    if not SHOWN[name].has_picture:  # A page has the guesses once, below its picture.
+        notes = [x for x in notes if not x.startswith("Guessed")]
     device, packages, commit = (
         " and ".join(sorted({x[key] for x in records}))
         for key in ("device", "packages", "commit")
     )
     return (
-        f"{shown.grid()}\n\n{escaped(notes)}\n\n"
+        f"{shown.grid()}\n\n{escaped(' '.join(notes))}\n\n"
         f"`python -m experiments reproduce {shlex.join(words)}`\n\n"
         f"<small>Hardware: {device}. Software: {packages}. Commit: {commit}.</small>\n"
     )
