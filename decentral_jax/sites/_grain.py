@@ -60,7 +60,8 @@ def in_epoch(data: Any, epoch: int, reshuffles: bool, regroups: bool) -> Any:
       epoch: The number of the pass, from 0.
       reshuffles: Whether shuffles get the order of that epoch, too, where this only
         permutes the result.
-      regroups: Whether they also get it where this forms other groups of the records.
+      regroups: Whether they also get it where this forms other groups of the records,
+        as stored runs of version 0.5.0 need.
     """
     kind = type(data)
     # A program's own class may have a state, or other references to its parents.

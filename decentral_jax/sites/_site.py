@@ -300,7 +300,8 @@ class Site:
           threads: Number of threads that read the next batch during a step, if `data`
             is thread-safe. With 0, your loop's thread reads each batch when it is due.
           repeat: Whether the passes are those of Grain's `data.repeat()`, whose indices
-            go on beyond `len(data)`. Later passes may then have other examples.
+            go on beyond `len(data)`. Later passes may then have other examples, such as
+            new pairs from `shuffle().batch(2)`.
 
         Returns:
           An iterator over pytrees of NumPy arrays `[batch_size, ...]`. In a site of

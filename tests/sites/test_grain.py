@@ -99,31 +99,32 @@ def test_a_zip_keeps_inputs_with_their_labels(labels_of, shuffles):
 
 @pytest.mark.quick
 @pytest.mark.parametrize("name", REGROUPED)
-def test_each_pass_has_the_groups_of_grains_own_epoch(name):
+def test_a_run_of_version_0_5_has_the_groups_of_grains_own_epochs(name):
     data = REGROUPED[name]
     seen = Examples.of(data).batch(np.arange(EPOCHS * COUNT), Order("", True, True))
     np.testing.assert_array_equal(seen, [*data.repeat(EPOCHS)])
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["new", "0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", ["new", "repeat", "0.4.0", "0.5.0", "0.6.0"])
 @pytest.mark.parametrize("name", REGROUPED)
 def test_a_run_with_groups_keeps_its_place(name, version, tmp_path):
     data = REGROUPED[name]
-    if version == "new":
+    repeat = version == "repeat"
+    if version in ("new", "repeat"):
         run = tmp_path / "run"
-        seen = read(run, data, steps=6)
+        seen = read(run, data, steps=6, repeat=repeat)
     else:
         run, seen = stored_run(version, name, tmp_path)
-    seen += read(run, data, steps=1)
+    seen += read(run, data, steps=1, repeat=repeat)
     dj.sites.fork(run, tmp_path / "fork", continue_data=True)
     for folder in run, tmp_path / "fork":
-        examples = seen + read(folder, data)
+        examples = seen + read(folder, data, repeat=repeat)
         for records in np.reshape(examples, (EPOCHS, -1)):
             assert sorted(records) == [*range(np.size(data[0]) * COUNT)]
     if name == "pairs":
         has_new_pairs = len(np.unique(examples, axis=0)) > COUNT
-        assert has_new_pairs == (version in ("new", "0.5.0"))
+        assert has_new_pairs == (version in ("repeat", "0.5.0"))
 
 
 @pytest.mark.slow

@@ -82,8 +82,9 @@ class Division(NamedTuple):
     # Whether the shuffles of a dataset of Grain have a new order in each pass. With
     # version 0.4.0 they had not, and its runs keep their place only if that stays so.
     reshuffles: bool = True
-    # Likewise for shuffles whose records are then grouped, and version 0.6.0.
-    regroups: bool = True
+    # Whether that also holds for shuffles whose records are then grouped. It does only
+    # in the runs of version 0.5.0.
+    regroups: bool = False
 
     @property
     def outstanding(self) -> Spans:
