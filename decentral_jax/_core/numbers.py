@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 from jax.core import Tracer
+from jax.sharding import make_single_device_sharding
 
 from decentral_jax._core.varying import barrier
 
@@ -52,28 +53,25 @@ def wide_zeros(x: jax.typing.ArrayLike) -> jax.Array:
     Unlike those of `jnp.zeros_like`, they do not vary inside a `shard_map`: released
     programs mark a new state with `lax.pcast`, which refuses arrays that do.
     """
-    if isinstance(x, jax.ShapeDtypeStruct):
-        return jnp.zeros_like(x, widened(jnp.result_type(x.dtype)))
-    if isinstance(x, jax.Array) and not isinstance(x, Tracer):
-        return _zeros_beside(x, widened(jnp.result_type(x.dtype)))
+    if isinstance(x, jax.ShapeDtypeStruct | jax.Array) and not isinstance(x, Tracer):
+        dtype = widened(jnp.result_type(x.dtype))
+        if (device := _only_device(x)) is None:
+            return jnp.zeros_like(x, dtype)
+        # These are not committed, so they follow parameters that move to a mesh later.
+        with jax.default_device(device):
+            return jnp.zeros(x.shape, dtype)
     x = jnp.asarray(x)
     sharding = jax.typeof(x).sharding
     split = sharding if any(sharding.spec) else None  # along Explicit axes
     return jnp.zeros(x.shape, widened(x.dtype), out_sharding=split)
 
 
-def _zeros_beside(x: jax.Array, dtype: jnp.dtype) -> jax.Array:
-    """Returns zeros in the memory of an array's devices, even if it is offloaded."""
-    device, *others = x.sharding.device_set
-    if not x.committed:
-        return jnp.zeros_like(x, dtype)
-    if others or any(getattr(x.sharding, "spec", ())):
-        sharding = x.sharding.with_memory_kind("device")
-        is_offloaded = x.sharding.memory_kind != "device"
-        return jnp.zeros_like(x, dtype, device=sharding if is_offloaded else None)
-    # These are not committed, so they follow parameters that move to a mesh later.
-    with jax.default_device(device):
-        return jnp.zeros(x.shape, dtype)
+def _only_device(x: jax.Array | jax.ShapeDtypeStruct) -> Any:
+    """Returns the device in whose own memory an array was put without a mesh."""
+    if not (isinstance(x, jax.Array) and x.committed):
+        return None
+    device = next(iter(x.devices()))
+    return device if x.sharding == make_single_device_sharding(device) else None
 
 
 def rows_of_zeros(count: int, x: jax.Array) -> jax.Array:

@@ -183,11 +183,14 @@ def test_init_splits_the_state_like_the_parameters(subject, kind, is_abstract):
 
 
 @pytest.mark.sample(len(SUBJECTS))
-@pytest.mark.parametrize("place", ["one device", "its host", "host of a mesh"])
-def test_our_zeros_do_not_pin_the_state_to_loaded_parameters(subject, place):
-    device = jax.devices()[1]
-    sharding = jax.sharding.make_single_device_sharding(device)
-    if "mesh" in place:
+@pytest.mark.parametrize(
+    "place", ["one device", "its host", "its mesh", "host of a mesh"]
+)
+def test_our_zeros_are_beside_the_parameters_and_can_leave_one_device(subject, place):
+    sharding = jax.sharding.make_single_device_sharding(jax.devices()[1])
+    if place == "its mesh":
+        sharding = jax.NamedSharding(mesh_of({"model": 1}), P())
+    if place == "host of a mesh":
         sharding = jax.NamedSharding(mesh_of({"model": 2}), P("model"))
     if "host" in place:
         sharding = sharding.with_memory_kind("pinned_host")
@@ -198,9 +201,8 @@ def test_our_zeros_do_not_pin_the_state_to_loaded_parameters(subject, place):
 
     for x in jax.tree.leaves(state, is_of_optax):
         if getattr(x, "shape", ()) == (6, 40) and not np.asarray(x).any():
-            assert x.sharding.memory_kind == "device"
-            assert x.committed == ("mesh" in place)
-            assert x.devices() == sharding.device_set
+            assert x.sharding == sharding
+            assert x.committed == (place != "one device")
 
 
 def test_vmap_over_runs_around_shard_map(subject):
