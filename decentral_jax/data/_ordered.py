@@ -1,6 +1,7 @@
 """Batches from the host, in the order that an optimizer has chosen."""
 
 import functools
+import weakref
 from collections.abc import Iterator
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
@@ -11,7 +12,7 @@ import numpy as np
 from decentral_jax._core.checks import check_int
 from decentral_jax._core.numbers import PyTree
 from decentral_jax.data._loader import as_examples, permutation
-from decentral_jax.data._reads import note_ordered, present_read
+from decentral_jax.data._reads import note_ordered
 from decentral_jax.transforms._ordering import ordering_state
 from decentral_jax.workers._workers import Workers, check_workers
 
@@ -55,7 +56,8 @@ def ordered_batches(
 
     Raises:
       ValueError: If the state has no order, or one that does not fit the data.
-      RuntimeError: If an order is needed before the steps that decide it have run.
+      RuntimeError: If, with `epochs`, an order is needed before the steps that decide
+        it have run.
 
     Example:
       >>> import decentral_jax as dj, numpy as np
@@ -86,7 +88,7 @@ def ordered_batches(
 
     def rest_of_epoch(now: _Progress) -> Iterator[tuple[PyTree, PyTree]]:
         for k in range(now.position, count, 2):
-            note_ordered(ends_epoch=k + 2 >= count)
+            note_ordered(itself(), must_wait=k + 2 >= count)
             yield microbatch(now.orders[..., k]), microbatch(now.orders[..., k + 1])
 
     def rest_of_run(now: _Progress, epochs: int) -> Iterator[tuple[PyTree, PyTree]]:
@@ -97,7 +99,9 @@ def ordered_batches(
             yield from rest_of_epoch(now)
 
     start = _progress_of(opt_state, workers, count)
-    return rest_of_epoch(start) if epochs is None else rest_of_run(start, epochs)
+    batches = rest_of_epoch(start) if epochs is None else rest_of_run(start, epochs)
+    itself = weakref.ref(batches)  # A cycle of references would keep the state alive.
+    return batches
 
 
 class _Progress(NamedTuple):
@@ -110,12 +114,6 @@ class _Progress(NamedTuple):
 
 def _progress_of(opt_state: Any, workers: Workers, count: int) -> _Progress:
     """Reads the present state, which must order `count` microbatches."""
-    if present_read().is_early:
-        raise RuntimeError(
-            "ordered_batches cannot read an order while dj.data.prefetch holds earlier "
-            "batches, whose steps have not run: pass epochs to one call of "
-            "ordered_batches, or call prefetch anew for each of its calls."
-        )
     if isinstance(opt_state, FunctionType | MethodType | functools.partial):
         opt_state = opt_state()
     state = ordering_state(getattr(opt_state, "opt_state", opt_state))

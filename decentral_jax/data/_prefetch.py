@@ -45,11 +45,10 @@ class Prefetcher(Iterator[PyTree]):
     def __next__(self) -> PyTree:
         """Returns the next batch, and starts the transfer of later ones."""
         while len(self._ahead) < self._size:
-            waiting = [read for *_, read in self._ahead if read.is_ordered]
-            if waiting and waiting[-1].ends_epoch:
+            if any(read.must_wait for *_, read in self._ahead):
                 break
             try:
-                with reading(is_early=bool(waiting)) as read:
+                with reading(self._iterator) as read:
                     batch = next(self._iterator)
             except StopIteration:
                 self._has_ended = True
@@ -60,7 +59,7 @@ class Prefetcher(Iterator[PyTree]):
             raise StopIteration
         batch, self._state, read = self._ahead.popleft()
         if read.is_ordered:
-            note_ordered(read.ends_epoch)
+            note_ordered(self, read.must_wait)
         self._warns = True
         return batch
 
@@ -110,8 +109,9 @@ def prefetch(batches: Iterable[PyTree], workers: Workers, size: int = 2) -> Pref
 
     `prefetch` starts no thread: it reads from `batches` during your calls of `next`,
     and only the transfers run in the background. If reading is slow, pass an iterator
-    that reads in threads, such as one from Grain; see :doc:`/reference/data`. It does
-    not read beyond an epoch of `ordered_batches` until you ask for the next batch.
+    that reads in threads, such as one from Grain; see :doc:`/reference/data`. It reads
+    ahead of `ordered_batches` only within an epoch, and only if it gets that iterator
+    itself.
 
     Args:
       batches: An iterable of batches, such as a `Loader`. Each array of a batch must

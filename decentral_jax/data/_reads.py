@@ -1,8 +1,9 @@
-"""What a `Prefetcher` and `ordered_batches` tell each other.
+"""How `ordered_batches` tells a `Prefetcher` not to read on.
 
 The order of an epoch is known only after the last step of the one before, so nobody can
 read across that point. The user's generators may lie between the two iterators, and may
-rebuild each batch. So the message travels beside the call of `next`.
+rebuild each batch. So the message travels beside the call of `next`. Such a generator
+may also ask for a new order at any time, so nothing is read ahead through it.
 """
 
 import contextlib
@@ -15,23 +16,18 @@ from collections.abc import Iterator
 class Read:
     """One call of `next` on the source of a `Prefetcher`."""
 
-    is_early: bool = False  # whether ordered batches still wait for their steps
+    source: object
     is_ordered: bool = False  # whether the result comes from `ordered_batches`
-    ends_epoch: bool = False  # whether it has the last batch of an order
+    must_wait: bool = False  # whether the next read may depend on this batch's step
 
 
 _PRESENT = contextvars.ContextVar[Read | None]("read", default=None)
 
 
-def present_read() -> Read:
-    """Returns the read that is under way; without a `Prefetcher`, one of no effect."""
-    return _PRESENT.get() or Read()
-
-
 @contextlib.contextmanager
-def reading(is_early: bool) -> Iterator[Read]:
+def reading(source: object) -> Iterator[Read]:
     """Begins a read, which may be part of another `Prefetcher`'s."""
-    read = Read(is_early or present_read().is_early)
+    read = Read(source)
     token = _PRESENT.set(read)
     try:
         yield read
@@ -39,8 +35,8 @@ def reading(is_early: bool) -> Iterator[Read]:
         _PRESENT.reset(token)
 
 
-def note_ordered(ends_epoch: bool) -> None:
-    """Tells the reader that it gets a batch in an optimizer's order."""
-    read = present_read()
-    read.is_ordered = True
-    read.ends_epoch |= ends_epoch
+def note_ordered(iterator: object, must_wait: bool) -> None:
+    """Says that an iterator is about to return a batch in an optimizer's order."""
+    if read := _PRESENT.get():
+        read.is_ordered = True
+        read.must_wait |= must_wait or iterator is not read.source

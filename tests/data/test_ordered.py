@@ -105,9 +105,19 @@ def test_reading_an_order_too_early_is_an_error():
     one_ahead = (pair for pair, _ in itertools.pairwise(run.batches(epochs=3)))
     with pytest.raises(RuntimeError, match="is at step 2 of epoch 0"):
         run.read(one_ahead)
+
+
+def test_a_generator_may_ask_for_the_order_in_the_middle_of_an_epoch():
+    plain, ahead = Training(), Training()
+    batches = dj.data.prefetch(ahead.rebuilt_batches(steps=2), ahead.workers)
+    assert ahead.read(batches) == plain.read(plain.rebuilt_batches(steps=2))
+
+
+def test_the_iterator_itself_is_read_ahead_to_the_end_of_an_epoch():
     run = Training()
-    with pytest.raises(RuntimeError, match="prefetch holds earlier batches"):
-        run.read(dj.data.prefetch(run.rebuilt_batches(steps=2), run.workers))
+    batches = run.batches()
+    next(dj.data.prefetch(batches, run.workers, 3))
+    assert not [*batches]
 
 
 def test_a_seed_deals_out_fixed_microbatches_from_all_over_the_data():
