@@ -249,10 +249,10 @@ def on_all_parts(condition: jax.Array) -> jax.Array:
     return lax.pmin(condition, names) if names else condition
 
 
-def all_finite(tree: PyTree) -> jax.Array:
+def all_finite(tree: PyTree, worker_axes: Sequence[str] = ()) -> jax.Array:
     """Returns whether all entries are finite, on all devices of this worker."""
     leaves = jax.tree.leaves(tree)
-    with summing_over(model_axes(leaves)):
+    with summing_over(model_axes(leaves, worker_axes=worker_axes)):
         return on_all_parts(jnp.stack([jnp.isfinite(x).all() for x in leaves]).all())
 
 

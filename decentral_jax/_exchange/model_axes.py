@@ -95,9 +95,7 @@ def named_model_axes() -> Axes | None:
 
 
 def model_axes(
-    tree: PyTree,
-    shared: jax.Array | None = None,
-    worker_axes: Iterable[str] = ("workers",),
+    tree: PyTree, shared: jax.Array | None = None, worker_axes: Iterable[str] = ()
 ) -> Axes:
     """Returns the model axes that split any leaf of a worker's tree.
 

@@ -305,7 +305,7 @@ def ef21(
         compressor, seed=seed, axis_name=axis_name
     )
     local = local_optimizer(optimizer, alike=axis_name, alone=True)
-    return guarded(optax.chain(differences, local), alike=axis_name)
+    return guarded(optax.chain(differences, local), axis_name, alike=True)
 
 
 def choco_sgd(
@@ -421,7 +421,7 @@ def beer(
         seed=check_int("seed", seed, minimum=0) + 1,
         axis_name=axis_name,
     )
-    return guarded(optax.chain(tracking, gossiped))
+    return guarded(optax.chain(tracking, gossiped), axis_name)
 
 
 def powersgd(
@@ -460,4 +460,4 @@ def powersgd(
         compression.low_rank(rank), feedback=feedback, axis_name=axis_name
     )
     local = local_optimizer(optimizer, alike=axis_name, alone=True)
-    return guarded(optax.chain(feed, local), alike=axis_name)
+    return guarded(optax.chain(feed, local), axis_name, alike=True)

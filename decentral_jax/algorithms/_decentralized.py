@@ -185,7 +185,7 @@ def dsgt(
     mixing = transforms.gossip(
         topology, order=order, wire_dtype=wire_dtype, axis_name=axis_name
     )
-    return guarded(optax.chain(tracking, local, mixing))
+    return guarded(optax.chain(tracking, local, mixing), axis_name)
 
 
 def defacto(

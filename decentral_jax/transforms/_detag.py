@@ -297,7 +297,7 @@ def detag(
             wire_dtype=wire_dtype,
             axis_name=axis_name,
         )
-        return guarded(tracking)
+        return guarded(tracking, axis_name)
     local = local_optimizer(optimizer, calls_per_step=rounds)
     tracking = accelerated_tracking(
         local,
@@ -308,7 +308,7 @@ def detag(
         wire_dtype=wire_dtype,
         axis_name=axis_name,
     )
-    return guarded(tracking)
+    return guarded(tracking, axis_name)
 
 
 def _checked_round(

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._exchange.axis import AxisName
+from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.inner import all_finite
 from decentral_jax._programs.interpreter import Sources
 from decentral_jax.mixing import average
@@ -24,23 +24,26 @@ WAS_FINITE = "_gradient_was_finite"
 
 
 def guarded(
-    algorithm: optax.GradientTransformationExtraArgs, *, alike: AxisName | None = None
+    algorithm: optax.GradientTransformationExtraArgs,
+    axis_name: AxisName,
+    *,
+    alike: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
     """Gives an algorithm zeros for a gradient that its optimizer's guard would refuse.
 
-    The guard still gets NaN in that step, so that it skips and counts as usual. `alike`
-    is the worker axis if all workers must skip together. An algorithm without a guard
-    in its state is not affected.
+    The guard still gets NaN in that step, so that it skips and counts as usual. With
+    `alike`, all workers skip together. An algorithm without a guard in its state is not
+    affected.
     """
 
     def update_fn(updates, state, params=None, **extra_args: Any):
         count = len(jax.tree.leaves(updates))
         if not (count and _findings_of_guards(state)):
             return algorithm.update(updates, state, params, **extra_args)
-        is_finite = all_finite(updates)
+        is_finite = all_finite(updates, WorkerAxis.bind_if_any(axis_name).mesh)
         updates = _replaced_unless([is_finite] * count, updates, 0)
-        if alike is not None:
-            is_finite = average(is_finite, alike) == 1
+        if alike:
+            is_finite = average(is_finite, axis_name) == 1
 
         def update(flags):
             given = extra_args | {WAS_FINITE: flags}

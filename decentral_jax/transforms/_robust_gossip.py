@@ -19,10 +19,10 @@ from decentral_jax._core.numbers import (
     widest,
 )
 from decentral_jax._core.states import covered
-from decentral_jax._exchange.axis import AxisName
+from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.gossip import bind, gossip_round, mix_decoded
 from decentral_jax._exchange.inner import check_may_join
-from decentral_jax._exchange.model_axes import counted_once, model_axes, model_sum
+from decentral_jax._exchange.model_axes import counted_once, model_sum
 from decentral_jax._exchange.plans import partial_permutations
 from decentral_jax.topology import AnyTopology, Topology, check_topology
 from decentral_jax.transforms._checked import checked
@@ -78,17 +78,19 @@ def clipped_gossip(
 
         def clipped_difference(other):
             difference = jax.tree.map(lambda y, x: wide(y) - x, other, own)
-            return clipped(difference, tau)
+            return clipped(difference, tau, axis_name)
 
         return mix_decoded(sent, clipped_difference, topology, axis_name, step)
 
     return _robust("clipped_gossip", change, topology.period)
 
 
-def clipped(difference: PyTree, radius: float | jax.Array) -> PyTree:
+def clipped(
+    difference: PyTree, radius: float | jax.Array, axis_name: AxisName
+) -> PyTree:
     """Shortens the difference of two models to a radius; to 0 if it is not finite."""
     # That of all leaves, or of the parts that a device holds.
-    axes = model_axes(difference)
+    axes = WorkerAxis.bind(axis_name).model_axes(difference)
     leaves = jax.tree.leaves(counted_once(difference, axes))
     if not leaves:
         return difference

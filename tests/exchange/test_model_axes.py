@@ -2,6 +2,7 @@
 
 import jax
 import numpy as np
+import optax
 import pytest
 from jax import lax
 
@@ -72,6 +73,46 @@ def test_all_devices_of_a_worker_refuse_a_gradient_together():
     np.testing.assert_array_equal(np.asarray(found)[:, 0, 0], [1, 0, 1, 1])
 
 
+def test_a_model_axis_may_have_the_usual_name_of_the_workers():
+    tx = dj.zero_nonfinite_updates()
+    split, whole = np.float32([[np.nan, 1], [1, 1]]), np.ones(2, "float32")
+    specs = {"in_specs": (P("data", "workers"), P("data")), "out_specs": P("data")}
+
+    @jax.shard_map(mesh=mesh_of({"data": 2, "workers": 2}), **specs)
+    def refused(*grads):
+        return tx.update(grads, tx.init(grads))[0][1]
+
+    np.testing.assert_array_equal(jax.jit(refused)(split, whole), [0, 1])
+
+
+def guarded_dsgt(ring, axis_name):
+    optimizer = optax.apply_if_finite(optax.sgd(0.1), 3)
+    return dj.dsgt(optimizer, ring, axis_name=axis_name)
+
+
+def clipped_gossip(ring, axis_name):
+    return dj.clipped_gossip(ring, radius=0.1, axis_name=axis_name)
+
+
+@pytest.mark.parametrize("make", [guarded_dsgt, clipped_gossip])
+def test_a_shared_leaf_does_not_join_the_workers_of_any_axis(make, standard_promotion):
+    tx = make(dj.topology.ring(4), "data")
+    own = np.float32([[np.nan], [1], [2], [4]])
+    specs = {"in_specs": (P("data"), P("model")), "out_specs": P("data", "model")}
+    mapped = jax.shard_map(mesh=mesh_of({"data": 4, "model": 2}), **specs)
+
+    def update(own, shared):
+        params = jax.numpy.nan_to_num(own), shared
+        return tx.update((own, 0 * shared), tx.init(params), params)[0][0]
+
+    found, wanted = (
+        jax.jit(mapped(step))(own, np.ones(2, "float32"))
+        for step in (update, dj.mesh_axes(model="model")(update))
+    )
+    assert np.any(wanted[2])
+    np.testing.assert_array_equal(found, wanted)
+
+
 def test_accumulation_keeps_the_types_of_the_leaves():
     tx = dj.accumulate(dj.all_reduce_sgd(1.0), 2)
 
@@ -114,11 +155,13 @@ def test_devices_that_share_all_parameters_share_their_order_unless_they_are_run
 
 
 def test_a_leaf_that_workers_share_does_not_make_them_one_model():
+    """Without the name, these types are those of a model axis called "workers"."""
     tx = dj.zero_nonfinite_updates()
     arrays = np.ones_like(GRADIENTS)
     arrays[0, 1] = np.nan
     specs = SPLIT, P(None, None, "model")
-    found = on_mesh(lambda x: tx.update(x, tx.init(x))[0][0], specs, arrays, SPLIT)
+    named = dj.mesh_axes(model="model")(lambda x: tx.update(x, tx.init(x))[0][0])
+    found = on_mesh(named, specs, arrays, SPLIT)
     np.testing.assert_array_equal(np.asarray(found)[:, 0, 0], [1, 0, 1, 1])
 
 

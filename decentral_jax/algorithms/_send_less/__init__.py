@@ -172,7 +172,7 @@ def send_less(
         if not different_data:
             return optax.chain(*parts)
         correction = _correction(period, summed_steps, axis_name)
-        return guarded(optax.chain(correction, *parts))
+        return guarded(optax.chain(correction, *parts), axis_name)
 
     def init_fn(params):
         period = period_of_send_less(params, ratio, num_steps, different_data)

@@ -55,7 +55,7 @@ def streamed(
         if correction is None:
             return optax.chain(*parts)
         first = with_summed_steps(functools.partial(correction, period), period)
-        return guarded(optax.chain(first, *parts))
+        return guarded(optax.chain(first, *parts), axis_name)
 
     def turns_for(
         params: optax.Params | None, num_workers: int, ratio: float
