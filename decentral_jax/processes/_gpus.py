@@ -1,5 +1,6 @@
 """How processes on one machine divide its NVIDIA GPUs, before they start JAX."""
 
+import ctypes
 import os
 import shutil
 import subprocess
@@ -8,6 +9,7 @@ from pathlib import Path
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 DEVICE_FILES = Path("/dev")
 WSL_PROGRAM = "/usr/lib/wsl/lib/nvidia-smi"
+CUDA_LIBRARY = "libcuda.so.1"
 USUAL_SHARE = 0.75  # of a GPU's memory, which JAX takes by default
 
 
@@ -33,8 +35,16 @@ def _count_under_wsl() -> int:
     except subprocess.TimeoutExpired:
         return 1  # The driver is there, but slow.
     except (OSError, subprocess.CalledProcessError):
-        return 0
+        return int(_has_cuda())  # A container may have the driver without its program.
     return sum(line.startswith(b"GPU ") for line in listed.stdout.splitlines())
+
+
+def _has_cuda() -> bool:
+    try:
+        ctypes.CDLL(CUDA_LIBRARY)
+    except OSError:
+        return False
+    return True
 
 
 def lack(needed: int) -> bool:

@@ -1,5 +1,6 @@
 """Which GPUs each process gets. No GPU is needed: the variables tell."""
 
+import ctypes.util
 import dataclasses
 import sys
 
@@ -116,9 +117,12 @@ def test_under_wsl_the_driver_counts_the_gpus(gpus, tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(_gpus, "DEVICE_FILES", tmp_path)
     monkeypatch.setattr(_gpus, "WSL_PROGRAM", tmp_path / "driver")
+    monkeypatch.setattr(_gpus, "CUDA_LIBRARY", str(tmp_path / "absent"))
     assert _gpus.visible() == []
     (tmp_path / "dxg").touch()
     assert _gpus.visible() == []  # as with Intel's graphics
+    monkeypatch.setattr(_gpus, "CUDA_LIBRARY", ctypes.util.find_library("m"))
+    assert _gpus.visible() == ["0"]  # as in a container without the driver's program
     (tmp_path / "driver").write_text("#!/bin/sh\necho GPU 0: RTX\necho GPU 1: RTX\n")
     (tmp_path / "driver").chmod(0o755)
     assert _gpus.visible() == ["0", "1"]
