@@ -28,15 +28,14 @@ class Shown(NamedTuple):
 
 
 _NARROW = "--width 0.0625 --steps"
+_APAM = f"apam --skip-idle {_NARROW} 5000 --evaluations 5"
 SHOWN = {
     "detag_lenet": Shown("detag"),
     "detag_short": Shown("detag --steps 1950 --evaluations 1", has_picture=False),
     "def_vgg": Shown(f"def {_NARROW} 1950 --evaluations 3"),
     "d_grab_lenet": Shown("d-grab --seeds 2"),
-    "apam_all_cnn": Shown(f"apam {_NARROW} 5000 --evaluations 5"),
-    "apam_authors_rate": Shown(
-        f"apam {_NARROW} 5000 --evaluations 5", has_picture=False, is_tuned=False
-    ),
+    "apam_all_cnn": Shown(_APAM),
+    "apam_authors_rate": Shown(_APAM, has_picture=False, is_tuned=False),
     "apam_threads": Shown(
         f"apam --clock {_NARROW} 1500 --evaluations 3", has_picture=False
     ),

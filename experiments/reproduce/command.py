@@ -90,13 +90,17 @@ def experiment_of(options: Reproduce) -> Experiment:
         raise UsageError("--figure is only for detag: leave it out.")
     if options.clock and (options.paper != "apam" or jax.process_count() > 1):
         raise UsageError("--clock is only for apam, in one process: leave it out.")
+    if options.skip_idle and (options.paper != "apam" or options.clock):
+        raise UsageError("--skip-idle is only for apam, without --clock: leave it out.")
     kappa = options.kappa and float(options.kappa)
     own = {"workers": options.workers, "shuffled": options.shuffled, "kappa": kappa}
     own = {name: value for name, value in own.items() if value is not None}
     for name in own.keys() - inspect.signature(make).parameters.keys():
         raise UsageError(f"--{name} does not apply to {make().title}: leave it out.")
     changes = {x: getattr(options, x) for x in sizes if getattr(options, x)}
-    experiment = dataclasses.replace(make(**own), **changes)
+    experiment = dataclasses.replace(
+        make(**own), skips_idle=options.skip_idle, **changes
+    )
     n = experiment.num_workers
     if experiment.batch_size % n:
         raise UsageError(

@@ -50,6 +50,7 @@ class Experiment:
     fresh_statistics: bool = False  # whether evaluations estimate them anew
     # Whether the activations of all workers are too large for most accelerators.
     needs_turns: bool = False
+    skips_idle: bool = False  # whether a worker whose gradient is unused computes none
     shards: Callable[[np.ndarray, int, int], Sequence[np.ndarray]] = equal_shards
 
     @property
@@ -72,6 +73,11 @@ class Run:
     def method(self) -> Method:
         """The method of this name."""
         return self.experiment.methods[self.name]
+
+    @property
+    def skips_idle(self) -> bool:
+        """Whether only the worker that arrives computes."""
+        return self.experiment.skips_idle and self.method.is_asynchronous
 
     @property
     def own_batch_size(self) -> int:

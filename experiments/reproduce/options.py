@@ -51,5 +51,8 @@ class Reproduce:
     """For detag's Figure 3: how fast the ring mixes; 0.01."""
     clock: bool = False
     """For apam: run the workers as threads, and measure the seconds."""
+    skip_idle: bool = False
+    """For a simulated apam: only the worker that arrives computes, which saves most of
+    the time. The others' batch statistics stand still, so evaluations differ a bit."""
     delete_checkpoints: bool = False
     """Delete the checkpoint of each finished run, which has 4.5 GB for mll-sgd."""

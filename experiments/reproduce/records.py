@@ -22,6 +22,7 @@ def settings_of(run: Run, **further: Any) -> dict[str, Any]:
     return {
         **{name: getattr(run.experiment, name) for name in shared},
         **{"method": run.name, "rate": run.rate, "seed": run.seed},
+        **({"skips idle": True} if run.skips_idle else {}),
         **further,
     }
 

@@ -28,11 +28,15 @@ def loss_fn(model: Any, batch: Batch) -> jax.Array:
 
 
 def train_step(
-    model: nnx.Module, optimizer: nnx.Optimizer, batch: Batch, needs_turns: bool = False
+    model: nnx.Module,
+    optimizer: nnx.Optimizer,
+    batch: Batch,
+    needs_turns: bool = False,
+    skips_idle: bool = False,
 ) -> None:
     """Takes the step of one worker."""
     gradient = nnx.grad(loss_fn)
-    if isinstance(optimizer.opt_state, dj.AsynchronousState):
+    if skips_idle:
         arrives = dj.uses_gradient(optimizer.tx, optimizer)
         gradient = dj.in_turns(gradient, active=arrives)
     elif needs_turns or on_cpu():  # One worker's arrays fit into a CPU's cache.
@@ -46,7 +50,9 @@ def train_step(
 
 def step_of(run: Run, workers: dj.Workers) -> Any:
     """Returns the step of all workers."""
-    step = functools.partial(train_step, needs_turns=run.experiment.needs_turns)
+    step = functools.partial(
+        train_step, needs_turns=run.experiment.needs_turns, skips_idle=run.skips_idle
+    )
     return workers.spmd(step, in_place=True, donate_argnums=(0, 1))
 
 

@@ -123,6 +123,24 @@ def test_each_worker_has_its_own_dropout_and_statistics(tmp_path, monkeypatch):
     assert last["train loss"] > 90
 
 
+@pytest.mark.parametrize(("option", "computing"), [("", 5), ("--skip-idle", 1)])
+def test_idle_workers_compute_unless_skipped(option, computing, tmp_path, monkeypatch):
+    def model(classes, width, rngs):
+        return nnx.Sequential(nnx.BatchNorm(3, rngs=rngs), lambda x: x.mean((1, 2)))
+
+    def count_moved(means, data):
+        return {"train loss": np.count_nonzero(means[:, 0])}
+
+    monkeypatch.setattr(dj.Workers, "model", lambda *x: x[-1].layers[0].mean[...])
+    monkeypatch.setattr(train, "evaluate", count_moved)
+    experiment = experiment_of(f"apam --steps 1 --batch-size 5 {option}")
+    experiment = dataclasses.replace(experiment, model=model, fresh_statistics=False)
+    x, y = np.ones((50, 2, 2, 3), np.float32), np.zeros(50, np.int32)
+    one, data = Run(experiment, "APAM", 0.1, 0, 50), Dataset(x, y, x, y, 3)
+    (last,) = train.train(one, data, tmp_path, [1], lambda _: None)
+    assert last["train loss"] == computing
+
+
 @pytest.fixture
 def trainings(monkeypatch):
     """Replaces the training, and lists the folders of its checkpoints."""
@@ -145,6 +163,12 @@ def test_other_data_give_another_run(run, data_dir, trainings, name):
         assert len(trainings) == expected
         arrays[name].flat[-1] ^= 1
         np.savez(data_dir / "cifar10.npz", **arrays)
+
+
+def test_skipping_gives_other_runs_of_asynchronous_methods(run, data_dir, trainings):
+    for option, expected in ("", 3), ("--skip-idle", 5):
+        run(*arguments(data_dir, "out", f"apam --workers 2 --batch-size 8 {option}"))
+        assert len(trainings) == expected
 
 
 def test_checkpoints_of_finished_runs_are_deleted_on_request(run, data_dir, trainings):
@@ -208,6 +232,7 @@ def test_bad_options_and_data_get_a_remedy(fails, data_dir):
         "": "name a paper",
         "def --kappa 0.1": "--kappa does not apply",
         "def --clock": "only for apam",
+        "apam --clock --skip-idle": "only for apam, without --clock",
         "def --width nan": "--width must be positive",
         "def --methods def-a": "Did you mean 'DEF-A'",
         "def --rates 0.1": "one number for each",
