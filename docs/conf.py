@@ -141,14 +141,27 @@ def visit_math_block(self, node):
     raise nodes.SkipNode
 
 
+def is_in_link(node):
+    """Returns whether a node is part of a link, even of one that is not resolved."""
+    links = nodes.reference, addnodes.pending_xref
+    parent = node.parent
+    return parent is not None and (isinstance(parent, links) or is_in_link(parent))
+
+
+def check_links(app, doctree, docname):
+    """Warns about a link inside another, which a browser opens in its place."""
+    for node in filter(is_in_link, doctree.findall(nodes.reference)):
+        message = "the link %s is inside another link"
+        logging.getLogger(__name__).warning(message, node.astext(), location=docname)
+
+
 def link_names(app, doctree):
     """Turns names such as `dj.mix` and `optax.adam` into links to their references."""
     for node in list(doctree.findall(nodes.literal)):
         if any(len(word) > 32 for word in node.astext().split()):
             node["classes"].append("long")  # longer than a line on a phone
         match = re.fullmatch(r"(dj|flax|jax|optax)\.([\w.]+)(\(\))?", node.astext())
-        skip = isinstance(node.parent, (nodes.title, nodes.reference))
-        if match is None or skip:
+        if match is None or isinstance(node.parent, nodes.title) or is_in_link(node):
             continue
         own = match[1] == "dj"
         link = addnodes.pending_xref(
@@ -227,4 +240,5 @@ def setup(app):
     app.connect("doctree-read", link_images)
     app.connect("doctree-read", join_deviations)
     app.connect("doctree-read", mark_doctests)
+    app.connect("doctree-resolved", check_links)
     app.connect("env-check-consistency", check_reference)

@@ -102,7 +102,7 @@ def train(synchronous, actors):
         timeout=300,  # seconds to wait for a worker, including the start of its process
         on_progress=show,
     )
-    accuracy = test_accuracy(run.params, graphdef)
+    accuracy = test_accuracy(run.eval_params, graphdef)
     print(
         f"{'synchronous' if synchronous else 'asynchronous'}: {run.seconds:.1f} s, "
         f"{run.gradients_per_second:.0f} gradients per second, "
