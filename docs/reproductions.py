@@ -59,6 +59,8 @@ def load(shown: Shown) -> tuple[Experiment, list[dict[str, Any]]]:
         x
         for x in (json.loads(file.read_text("utf-8")) for file in files)
         if (x["steps"], x["width"], x["batch_size"], x["clock"]) == size
+        and x.get("skips idle", False)
+        == (options.skip_idle and experiment.methods[x["method"]].is_asynchronous)
         and (shown.is_tuned or x["rate"] == experiment.methods[x["method"]].rate)
     ]
     if len({x["data"] for x in records}) != 1:

@@ -1,5 +1,6 @@
 """Dtypes and counters that keep numbers accurate, and equal on all workers."""
 
+import contextlib
 import functools
 import json
 from collections.abc import Callable
@@ -68,15 +69,17 @@ def wide_zeros(x: jax.typing.ArrayLike) -> jax.Array:
 
 def _only_device(x: jax.Array | jax.ShapeDtypeStruct) -> Any:
     """Returns the device in whose own memory an array was put without a mesh."""
-    if not (isinstance(x, jax.Array) and x.committed):
+    if isinstance(x, Tracer) or not (isinstance(x, jax.Array) and x.committed):
         return None
-    device = next(iter(x.devices()))
+    device = next(iter(x.sharding.device_set))  # which a donated array still has
     return device if x.sharding == make_single_device_sharding(device) else None
 
 
 def rows_of_zeros(count: int, x: jax.Array) -> jax.Array:
     """Returns room for some copies of an array, each of which is split like it."""
-    return jnp.broadcast_to(wide_zeros(x).astype(x.dtype), (count, *x.shape))
+    device = _only_device(x)
+    with contextlib.nullcontext() if device is None else jax.default_device(device):
+        return jnp.broadcast_to(wide_zeros(x).astype(x.dtype), (count, *x.shape))
 
 
 def with_zeros_for_shapes(tree: PyTree) -> PyTree:

@@ -88,7 +88,7 @@ def ordered_batches(
 
     def rest_of_epoch(now: _Progress) -> Iterator[tuple[PyTree, PyTree]]:
         for k in range(now.position, count, 2):
-            note_ordered(itself(), must_wait=k + 2 >= count)
+            note_ordered(itself(), ends_epoch=k + 2 >= count)
             yield microbatch(now.orders[..., k]), microbatch(now.orders[..., k + 1])
 
     def rest_of_run(now: _Progress, epochs: int) -> Iterator[tuple[PyTree, PyTree]]:

@@ -45,7 +45,7 @@ class Prefetcher(Iterator[PyTree]):
     def __next__(self) -> PyTree:
         """Returns the next batch, and starts the transfer of later ones."""
         while len(self._ahead) < self._size:
-            if any(read.must_wait for *_, read in self._ahead):
+            if any(read.ends_epoch for *_, read in self._ahead):
                 break
             try:
                 with reading(self._iterator) as read:
@@ -53,13 +53,15 @@ class Prefetcher(Iterator[PyTree]):
             except StopIteration:
                 self._has_ended = True
                 break
+            if read.is_indirect:
+                self._size = 1
             batch = self._workers.shard(batch, local=True)
             self._ahead.append((batch, self._position(), read))
         if not self._ahead:
             raise StopIteration
         batch, self._state, read = self._ahead.popleft()
         if read.is_ordered:
-            note_ordered(self, read.must_wait)
+            note_ordered(self._iterator, read.ends_epoch)
         self._warns = True
         return batch
 

@@ -18,7 +18,8 @@ class Read:
 
     source: object
     is_ordered: bool = False  # whether the result comes from `ordered_batches`
-    must_wait: bool = False  # whether the next read may depend on this batch's step
+    is_indirect: bool = False  # whether it does so through another iterator
+    ends_epoch: bool = False  # whether it has the last batch of an order
 
 
 _PRESENT = contextvars.ContextVar[Read | None]("read", default=None)
@@ -35,8 +36,9 @@ def reading(source: object) -> Iterator[Read]:
         _PRESENT.reset(token)
 
 
-def note_ordered(iterator: object, must_wait: bool) -> None:
+def note_ordered(iterator: object, ends_epoch: bool) -> None:
     """Says that an iterator is about to return a batch in an optimizer's order."""
     if read := _PRESENT.get():
         read.is_ordered = True
-        read.must_wait |= must_wait or iterator is not read.source
+        read.is_indirect |= iterator is not read.source
+        read.ends_epoch |= ends_epoch

@@ -19,6 +19,7 @@ from decentral_jax._core.numbers import (
     widest,
 )
 from decentral_jax._core.states import covered
+from decentral_jax._core.varying import Axes
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.gossip import bind, gossip_round, mix_decoded
 from decentral_jax._exchange.inner import check_may_join
@@ -78,7 +79,8 @@ def clipped_gossip(
 
         def clipped_difference(other):
             difference = jax.tree.map(lambda y, x: wide(y) - x, other, own)
-            return clipped(difference, tau, axis_name)
+            axes = WorkerAxis.bind(axis_name).model_axes(difference)
+            return clipped(difference, tau, axes)
 
         return mix_decoded(sent, clipped_difference, topology, axis_name, step)
 
@@ -86,11 +88,12 @@ def clipped_gossip(
 
 
 def clipped(
-    difference: PyTree, radius: float | jax.Array, axis_name: AxisName
+    difference: PyTree, radius: float | jax.Array, axes: Axes = frozenset()
 ) -> PyTree:
-    """Shortens the difference of two models to a radius; to 0 if it is not finite."""
-    # That of all leaves, or of the parts that a device holds.
-    axes = WorkerAxis.bind(axis_name).model_axes(difference)
+    """Shortens the difference of two models to a radius; to 0 if it is not finite.
+
+    The norm is that of all leaves, and of their parts along the model axes `axes`.
+    """
     leaves = jax.tree.leaves(counted_once(difference, axes))
     if not leaves:
         return difference

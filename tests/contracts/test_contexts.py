@@ -203,6 +203,15 @@ def test_our_zeros_are_beside_the_parameters_and_can_leave_one_device(subject, p
         if getattr(x, "shape", ()) == (6, 40) and not np.asarray(x).any():
             assert x.sharding == sharding
             assert x.committed == (place != "one device")
+        if getattr(x, "shape", ())[-2:] == (6, 40):
+            assert x.devices() == sharding.device_set
+
+
+def test_init_needs_no_values_for_zeros():
+    donated = jax.device_put(np.ones(3), jax.devices()[1])
+    donated.delete()
+    for x in jax.tree.leaves(dj.delay_gradients(2).init(donated)):
+        assert not np.any(x)
 
 
 def test_vmap_over_runs_around_shard_map(subject):

@@ -113,6 +113,13 @@ def test_a_generator_may_ask_for_the_order_in_the_middle_of_an_epoch():
     assert ahead.read(batches) == plain.read(plain.rebuilt_batches(steps=2))
 
 
+def test_a_generator_may_read_a_whole_epoch_at_once():
+    plain, ahead = Training(), Training()
+    batches = (pair for _ in range(3) for pair in [*ahead.batches()])
+    found = ahead.read(dj.data.prefetch(batches, ahead.workers))
+    assert found == plain.read(plain.rebuilt_batches())
+
+
 def test_the_iterator_itself_is_read_ahead_to_the_end_of_an_epoch():
     run = Training()
     batches = run.batches()
