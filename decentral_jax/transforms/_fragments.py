@@ -35,7 +35,13 @@ class Fragment(NamedTuple):
         def rows(x):
             if self.number >= _rows(x):
                 return optax.MaskedNode()
-            return x if self.of == 1 or not jnp.ndim(x) else x[self.number :: self.of]
+            if self.of == 1 or not jnp.ndim(x):
+                return x
+            # JAX cannot index a split array in host memory. On devices, we do index,
+            # because a slice would give the state another layout.
+            if jax.typeof(x).memory_space == jax.memory.Space.Host:
+                return lax.slice_in_dim(x, self.number, None, self.of)
+            return x[self.number :: self.of]
 
         return map_leaves(rows, tree)
 
