@@ -221,7 +221,7 @@ def test_the_pages_have_the_stored_heats_of_the_race():
         best = results.best_seconds(outcomes, link)
         seconds = {ENTRANTS[name].program: x for name, x in best.items()}
         rival = min(x for program, x in seconds.items() if program not in results.OURS)
-        ours = min(seconds[program] for program in results.OURS)
+        ours = seconds["send_less"]
         speedups += [f"{x / ours:.1f}" for x in (rival, seconds[ALONE])]
     assert re.findall(r"\d\.\d", marked("headline")) == speedups
 
