@@ -97,7 +97,7 @@ def clipped_gossip(ring, axis_name):
 @pytest.mark.parametrize("make", [guarded_dsgt, clipped_gossip])
 def test_a_shared_leaf_does_not_join_the_workers_of_any_axis(make, standard_promotion):
     tx = make(dj.topology.ring(4), "data")
-    own = np.float32([[np.nan], [1], [2], [4]])
+    own = np.float32([[np.nan], [1], [2], [2.02]])
     specs = {"in_specs": (P("data"), P("model")), "out_specs": P("data", "model")}
     mapped = jax.shard_map(mesh=mesh_of({"data": 4, "model": 2}), **specs)
 
@@ -109,8 +109,11 @@ def test_a_shared_leaf_does_not_join_the_workers_of_any_axis(make, standard_prom
         jax.jit(mapped(step))(own, np.ones(2, "float32"))
         for step in (update, dj.mesh_axes(model="model")(update))
     )
-    assert np.any(wanted[2])
     np.testing.assert_array_equal(found, wanted)
+    # Worker 2 is no neighbor of the one with NaN.
+    without_nan = jax.jit(mapped(update))(np.nan_to_num(own), np.ones(2, "float32"))
+    assert np.any(without_nan[2])
+    np.testing.assert_array_equal(found[2], without_nan[2])
 
 
 def test_accumulation_keeps_the_types_of_the_leaves():
