@@ -19,11 +19,12 @@ from decentral_jax.transforms import (
     DelayedNesterovState,
     ExchangeState,
     ScaleByAmsgradState,
+    ScaleByWorkerAdamState,
 )
 
 # The states of this library count rounds of the old workers, and must all start anew to
-# stay in step. These two belong to plain optimizers, which know nothing of workers.
-WITHOUT_ROUNDS = DelayedNesterovState, ScaleByAmsgradState
+# stay in step. These belong to plain optimizers, which exchange nothing.
+WITHOUT_ROUNDS = DelayedNesterovState, ScaleByAmsgradState, ScaleByWorkerAdamState
 
 
 @dataclasses.dataclass

@@ -50,6 +50,7 @@ from decentral_jax.transforms import (
     _tracking,
     _used_gradients,
     _weight_prediction,
+    _worker_adam,
 )
 from decentral_jax.transforms._accumulation import *
 from decentral_jax.transforms._adaptive_momentum import *
@@ -90,6 +91,7 @@ from decentral_jax.transforms._streaming import *
 from decentral_jax.transforms._tracking import *
 from decentral_jax.transforms._used_gradients import *
 from decentral_jax.transforms._weight_prediction import *
+from decentral_jax.transforms._worker_adam import *
 
 __all__: list[str] = []
 __all__ += _accumulation.__all__
@@ -131,5 +133,6 @@ __all__ += _streaming.__all__
 __all__ += _tracking.__all__
 __all__ += _used_gradients.__all__
 __all__ += _weight_prediction.__all__
+__all__ += _worker_adam.__all__
 
 suggest_names(__name__)

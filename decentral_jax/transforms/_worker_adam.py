@@ -1,0 +1,195 @@
+"""Adam for a worker that steps before the exchange, with the settings of an all-reduce.
+
+Adam divides by the size of the gradients that it sees. The mean of n workers' gradients
+has 1/n of the variance of one, and so has a worker's own moving average with the decay
+(n - 1) / (n + 1). That average stands in for the mean.
+"""
+
+import math
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from decentral_jax._core.checks import (
+    check_bool,
+    check_int,
+    check_interval,
+    check_learning_rate,
+    floating_dtype,
+)
+from decentral_jax._core.numbers import fitted, wide
+
+__all__ = ["ScaleByWorkerAdamState", "scale_by_worker_adam", "worker_adamw"]
+
+
+class ScaleByWorkerAdamState(NamedTuple):
+    """State of `scale_by_worker_adam`. As in optax, it has the parameters' dtypes."""
+
+    count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
+    mu: optax.Updates  # m, shaped like the parameters; in `mu_dtype`, if that is given
+    nu: optax.Updates  # v, shaped like the parameters
+    smoothed: optax.Updates  # s, shaped like the parameters
+
+
+def scale_by_worker_adam(
+    b1: float | jax.Array = 0.9,
+    b2: float | jax.Array = 0.999,
+    eps: float | jax.Array = 1e-8,
+    eps_root: float | jax.Array = 0.0,
+    mu_dtype: jax.typing.DTypeLike | None = None,
+    *,
+    num_workers: int,
+    nesterov: bool = False,
+) -> optax.GradientTransformationExtraArgs:
+    r"""Scales a worker's own gradients as Adam would scale the mean of all workers'.
+
+    With `optax.scale_by_adam` before an exchange, the mean step of :math:`n` workers is
+    up to :math:`\sqrt n` times shorter than after an all-reduce, because each worker
+    divides by its own noise. This transformation takes the second moment of a moving
+    average :math:`s`, which has as little noise as the workers' mean. In step
+    :math:`t`, with :math:`a = (n - 1) / (n + 1)`:
+
+    .. math::
+       m &\leftarrow \beta_1 m + (1 - \beta_1) g, \qquad
+       s \leftarrow a s + (1 - a) g, \\
+       v &\leftarrow \beta_2 v + (1 - \beta_2) \Bigl(\frac{s}{1 - a^t}\Bigr)^2, \qquad
+       u = \frac{m / (1 - \beta_1^t)}
+                {\sqrt{v / (1 - \beta_2^t) + \bar\varepsilon} + \varepsilon}.
+
+    It sends nothing, and stores one more copy of the model than Adam. With one worker,
+    it is `optax.scale_by_adam`, whose arguments and defaults it has.
+
+    Args:
+      b1: :math:`\beta_1`, in [0, 1).
+      b2: :math:`\beta_2`, in [0, 1).
+      eps: :math:`\varepsilon`, at least 0.
+      eps_root: :math:`\bar\varepsilon`, at least 0.
+      mu_dtype: Dtype of :math:`m`. With None, it is that of the parameters.
+      num_workers: :math:`n`, the number of workers whose steps are averaged afterward.
+        If groups of workers average their gradients first, it is the number of groups.
+      nesterov: Whether to use Nesterov's momentum, as optax does.
+
+    Raises:
+      TypeError, ValueError: If an argument is invalid.
+
+    References:
+      The equations are ours. AccumAdam has the same aim, and takes both moments of the
+      means of windows of steps: Wang et al., "From Promise to Practice: Realizing
+      High-performance Decentralized Training", 2024, https://arxiv.org/abs/2410.11998.
+
+    Example:
+      >>> import decentral_jax as dj, optax
+      >>> adam = dj.scale_by_worker_adam(num_workers=8)
+      >>> tx = optax.chain(adam, optax.scale(-1e-3), dj.gossip(dj.topology.ring(8)))
+    """
+    b1 = check_interval("b1", b1, 0.0, 1.0, closed="left")
+    b2 = check_interval("b2", b2, 0.0, 1.0, closed="left")
+    eps = check_interval("eps", eps, 0.0, math.inf, closed="left")
+    eps_root = check_interval("eps_root", eps_root, 0.0, math.inf, closed="left")
+    if mu_dtype is not None:
+        mu_dtype = jax.dtypes.canonicalize_dtype(floating_dtype("mu_dtype", mu_dtype))
+    n = check_int("num_workers", num_workers, minimum=1)
+    check_bool("nesterov", nesterov)
+    smoothing = (n - 1) / (n + 1)
+
+    def init_fn(params: optax.Params) -> ScaleByWorkerAdamState:
+        mu = optax.tree.zeros_like(params, dtype=mu_dtype)
+        nu, smoothed = (optax.tree.zeros_like(params) for _ in range(2))
+        return ScaleByWorkerAdamState(jnp.zeros([], jnp.int32), mu, nu, smoothed)
+
+    def update_fn(
+        updates: optax.Updates,
+        state: ScaleByWorkerAdamState,
+        params: optax.Params | None = None,
+        **extra_args: Any,
+    ) -> tuple[optax.Updates, ScaleByWorkerAdamState]:
+        count = optax.safe_increment(state.count)
+        next_count = optax.safe_increment(count)
+
+        def moving(decay: Any, old: jax.Array, new: jax.Array) -> jax.Array:
+            decay = fitted(decay, new)
+            return (1 - decay) * new + decay * wide(old).astype(new.dtype)
+
+        def unbiased(decay: Any, x: jax.Array, steps: jax.Array = count) -> jax.Array:
+            return x / fitted(1 - decay ** steps.astype(jnp.result_type(float)), x)
+
+        def of_leaf(g: Any, m: jax.Array, v: jax.Array, s: jax.Array) -> Any:
+            if g is None:  # as Equinox passes it for a frozen leaf
+                return None, m, v, s
+            gradient = wide(g)
+            m, s = moving(b1, m, gradient), moving(smoothing, s, gradient)
+            like_mean = unbiased(smoothing, s)
+            v = moving(b2, jnp.real(v), jnp.real(like_mean * jnp.conj(like_mean)))
+            direction = unbiased(b1, m)
+            if nesterov:
+                ahead = unbiased(b1, m, next_count)
+                direction = moving(b1, ahead, unbiased(b1, gradient))
+            size = jnp.sqrt(unbiased(b2, v) + fitted(eps_root, v)) + fitted(eps, v)
+            step = direction / size.astype(direction.dtype)
+            return step.astype(jnp.result_type(g)), m, v, s
+
+        gradients, structure = jax.tree.flatten(updates, lambda x: x is None)
+        old = state.mu, state.nu, state.smoothed
+        leaves = [*map(of_leaf, gradients, *map(structure.flatten_up_to, old))]
+        steps, *new = (structure.unflatten(x[k] for x in leaves) for k in range(4))
+        moments = optax.tree.cast_like(tuple(new), old)
+        return steps, ScaleByWorkerAdamState(count, *moments)
+
+    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def worker_adamw(
+    learning_rate: optax.ScalarOrSchedule,
+    b1: float | jax.Array = 0.9,
+    b2: float | jax.Array = 0.999,
+    eps: float | jax.Array = 1e-8,
+    eps_root: float | jax.Array = 0.0,
+    mu_dtype: jax.typing.DTypeLike | None = None,
+    weight_decay: optax.ScalarOrSchedule = 1e-4,
+    mask: Any | Callable[[optax.Params], Any] | None = None,
+    *,
+    num_workers: int,
+    nesterov: bool = False,
+) -> optax.GradientTransformationExtraArgs:
+    """AdamW for each of several workers, which keeps the settings of an all-reduce.
+
+    Use it in place of `optax.adamw` wherever the optimizer gets a worker's own
+    gradient, as in `dj.detag` with `local_steps`. Keep the learning rate, the schedule,
+    and the weight decay that suit an all-reduce of these workers. :doc:`/choosing` has
+    the calls that we measured. After an all-reduce, keep `optax.adamw`.
+
+    The arguments and their defaults are those of `optax.adamw`, which this optimizer
+    equals for `num_workers=1`. In place of `optax.adam`, pass `weight_decay=0`.
+    `dj.scale_by_worker_adam` has the equations and the other arguments.
+
+    Args:
+      learning_rate: A number or a schedule.
+      b1: Decay of the first moment.
+      b2: Decay of the second moment.
+      eps: Added to the root of the second moment.
+      eps_root: Added to the second moment.
+      mu_dtype: Dtype of the first moment.
+      weight_decay: Strength of the weight decay, which the learning rate multiplies.
+      mask: A tree of Booleans, or a function from the parameters to one, that says
+        which leaves decay. With None, all do.
+      num_workers: Number of workers whose steps are averaged afterward.
+      nesterov: Whether to use Nesterov's momentum.
+
+    Example:
+      >>> import decentral_jax as dj
+      >>> adamw = dj.worker_adamw(1e-3, weight_decay=0.1, num_workers=8)
+      >>> tx = dj.detag(adamw, dj.topology.ring(8), local_steps=2)
+    """
+    check_learning_rate(learning_rate)
+    check_learning_rate(weight_decay, "weight_decay")
+    adam = scale_by_worker_adam(
+        b1, b2, eps, eps_root, mu_dtype, num_workers=num_workers, nesterov=nesterov
+    )
+    return optax.chain(
+        adam,
+        optax.add_decayed_weights(weight_decay, mask),
+        optax.scale_by_learning_rate(learning_rate),
+    )
