@@ -292,6 +292,22 @@ ROWS |= {
         given(send_less(streaming=True, different_data=True)(), worker_weight=2.0),
         "ValueError: worker_weight | drift_correction",
     ),
+    "send_less, an unknown outer step": (
+        send_less(outer="average"),
+        "ValueError: outer | 'average' | 'mean'",
+    ),
+    "send_less, a plain mean with streaming": (
+        send_less(outer="mean", streaming=True),
+        'ValueError: outer="mean" | streaming | leave out',
+    ),
+    "send_less, a plain mean without an exchange": (
+        updated(send_less(outer="mean", ratio=200, num_steps=10), {"workers": 4}),
+        "ValueError: ratio=200 | 14 steps | num_steps=10 | at most 150",
+    ),
+    "send_less, a plain mean without params": (
+        updated(send_less(outer="mean"), {"workers": 4}, params=False),
+        "ValueError: send_less needs params | None | update",
+    ),
     "streaming, period 0": (streaming(period=0), "ValueError: period | 0"),
     "streaming, no fragments": (streaming(fragments=0), "ValueError: fragments | 0"),
     "streaming, uneven turns": (
@@ -375,3 +391,26 @@ for name, (tx, shape) in TRANSFORMATIONS.items():
             r"ValueError: updates | shapes | \(2,\)",
         ),
     }
+
+
+def worker_adamw(**changed):
+    """Returns a call that builds `worker_adamw` with some arguments replaced."""
+    arguments = {"learning_rate": 0.1, "num_workers": 8, **changed}
+    return partial(dj.worker_adamw, **arguments)
+
+
+ROWS |= {
+    f"worker_adamw, {name}={value!r}": (worker_adamw(**{name: value}), expected)
+    for name, value, expected in (
+        ("num_workers", 0, "ValueError: num_workers | 0 | >= 1"),
+        ("num_workers", 8.0, "TypeError: num_workers | 8.0"),
+        ("learning_rate", -1.0, "ValueError: learning_rate | -1.0"),
+        ("weight_decay", "none", "TypeError: weight_decay | 'none'"),
+        ("b1", 1.0, r"ValueError: b1 | \[0, 1\) | 1.0"),
+        ("b2", -0.1, r"ValueError: b2 | \[0, 1\) | -0.1"),
+        ("eps", -1.0, "ValueError: eps | -1.0"),
+        ("eps_root", np.nan, "ValueError: eps_root | nan"),
+        ("mu_dtype", "int8", "ValueError: mu_dtype | int8"),
+        ("nesterov", "no", "TypeError: nesterov | 'no' | True or False"),
+    )
+}

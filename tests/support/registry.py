@@ -22,8 +22,10 @@ from tests.reference import (
     gossip,
     local_updates,
     send_less,
+    send_less_mean,
     streaming,
     tracking,
+    worker_adam,
 )
 from tests.support.dense_compressors import LEAVES, dense
 from tests.support.layouts import Shape
@@ -169,6 +171,23 @@ def _d_psgd(topology, order):
         ),
         topology=topology,
         order=order,
+    )
+
+
+def _worker_adamw(topology):
+    def local(learning_rate):
+        return dj.worker_adamw(learning_rate, weight_decay=0.1, num_workers=8)
+
+    return _algorithm(
+        dj.d_psgd,
+        lambda g, x, lr, steps: worker_adam.gossip(
+            g, x, topology.matrix, lr, steps, weight_decay=0.1
+        ),
+        finds_optimum=False,  # Adam's step size does not depend on the distance
+        local=local,
+        sent=(80,),
+        topology=topology,
+        order=ATC,
     )
 
 
@@ -480,6 +499,23 @@ def _send_less(ratio, num_steps, different_data, momentum, **fields):
     )
 
 
+def _plain_mean(ratio, different_data, momentum, **fields):
+    return _algorithm(
+        dj.send_less,
+        lambda g, x, lr, steps: send_less_mean.send_less_mean(
+            *(g, x, 8, lr, steps, ratio, different_data, LEAVES),
+            momentum=momentum or 0.0,
+        ),
+        local=momentum_sgd(momentum),
+        joins_leaves=True,
+        ratio=ratio,
+        num_steps=22,
+        different_data=different_data,
+        outer="mean",
+        **fields,
+    )
+
+
 # Bytes of a fragment of one block: two bit planes and two levels to seven workers, in
 # both directions; on the way back with an agreement and two norms.
 FRAGMENT = 7 * (2 * (2 * 2 + 2 * 2) + 2 + 2 * 4)
@@ -742,6 +778,7 @@ ALGORITHMS = {
     "d_psgd_one_peer": _d_psgd(ONE_PEER, CTA),
     "d_psgd_atc_schedule": _d_psgd(SCHEDULE, ATC),
     "d_psgd_atc_negative": _d_psgd(FAST_STAR, ATC),
+    "worker_adamw": _worker_adamw(RING),
     "clipped_gossip": _algorithm(
         _robust,
         lambda g, x, lr, steps: gossip.clipped_gossip(
@@ -875,6 +912,10 @@ ALGORITHMS = {
         finds_optimum=False,
         sent=(0, 0, 0, 0, 2 * TWO_BITS + AGREEMENT),
     ),
+    "send_less_mean": _plain_mean(40, False, 0.5, sent=(0, 0, TWO_BITS + AGREEMENT)),
+    "send_less_mean_different_data": _plain_mean(
+        30, True, None, sent=(0, 0, 0, 2 * TWO_BITS + AGREEMENT)
+    ),
     # Nobody keeps the error of the compressed mean, which lasting differences bias.
     "send_less_streaming": _streaming(
         40, 3, False, 0.5, finds_optimum=False, sent=(FRAGMENT, 0, 0)
@@ -972,7 +1013,7 @@ _mark(
     *("dsgt", "dsgt_atc", "dsgt_schedule", "detag", "detagm", "detagm_phase_end"),
     *("choco_sgd_top_one", "choco_sgd_quantize", "choco_sgd_cta", "beer", "beer_top_k"),
     *("local_sgd", "fed_prox", "diloco_streaming", "noloco", "noloco_streaming"),
-    "detag_local_steps",
+    *("detag_local_steps", "worker_adamw"),
     takes_active=True,
 )
 _mark("slowmo", "diloco", "diloco_fragments", takes_active=True, forgets=True)

@@ -24,13 +24,14 @@ from decentral_jax._core.checks import (
 from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._rules.turns import entry_bits
 from decentral_jax.algorithms._send_less._flat import with_flat_rule
-from decentral_jax.algorithms._send_less._period import period_for
+from decentral_jax.algorithms._send_less._period import built_from_params, period_for
 from decentral_jax.algorithms._send_less._shortened_steps import ShortenedSteps
 from decentral_jax.algorithms._send_less._streaming import streamed
 from decentral_jax.transforms._adaptive_momentum import clip_agreement
 from decentral_jax.transforms._changed_period import (
     average_with_any_period,
     read_counters,
+    with_summed_steps,
 )
 from decentral_jax.transforms._guards import guarded
 from decentral_jax.transforms._local_optimizer import (
@@ -41,7 +42,7 @@ from decentral_jax.transforms._local_optimizer import (
 
 __all__ = ["send_less"]
 
-Outer = Literal["adaptive", "flat"]
+Outer = Literal["adaptive", "flat", "mean"]
 
 CODEC = compression.block_quantize(2, keep_zeros=True)
 # The outer momentum remembers this many steps, but at least this many exchanges.
@@ -140,6 +141,13 @@ def send_less(
                 "these arguments."
             )
         return with_flat_rule(local, ratio, num_steps, streaming, axis_name)
+    if outer == "mean":
+        if streaming:
+            raise ValueError(
+                'outer="mean" does not work with streaming: leave out one of these '
+                "arguments."
+            )
+        return _with_plain_mean(local, ratio, num_steps, different_data, axis_name)
     if streaming:
         corrected = functools.partial(_correction, axis_name=axis_name)
         return streamed(
@@ -190,6 +198,31 @@ def send_less(
         return update(updates, state, params, **extra_args)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def _with_plain_mean(
+    local: Optimizer,
+    ratio: float,
+    num_steps: int | None,
+    different_data: bool,
+    axis_name: AxisName,
+) -> Optimizer:
+    """Constructs the algorithm with `outer="mean"` from checked arguments."""
+    feedback = transforms.error_feedback(_compressor(), axis_name=axis_name)
+    measured = transforms.measure_agreement(feedback, axis_name=axis_name)
+
+    def algorithm(params: optax.Params | None) -> Optimizer:
+        period = period_of_send_less(params, ratio, num_steps, different_data)
+        averaging = transforms.average_parameters(
+            period=period, exchange=measured, axis_name=axis_name
+        )
+        if not different_data:
+            return optax.chain(local, averaging)
+        correction = functools.partial(_correction, period, axis_name=axis_name)
+        first = with_summed_steps(correction, period)
+        return guarded(optax.chain(first, local, averaging), axis_name)
+
+    return built_from_params(algorithm)
 
 
 def _compressor() -> compression.Compressor:

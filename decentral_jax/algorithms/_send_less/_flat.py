@@ -14,6 +14,7 @@ from decentral_jax._rules.tile_fragments import Panels
 from decentral_jax._rules.turns import shortest_turns
 from decentral_jax.algorithms._send_less._period import (
     all_reduce_bytes,
+    built_from_params,
     period_for,
     too_short,
 )
@@ -42,15 +43,13 @@ def with_flat_rule(
         check_trees("params", params)
         return optax.chain(local, exchange(params, ratio, num_steps, axis_name))
 
-    def init_fn(params):
-        return algorithm(params).init(params)
+    built = built_from_params(algorithm)
 
-    def update_fn(updates, state, params=None, **extra_args):
-        if streaming:
-            mark_gradient(updates)
-        return algorithm(params).update(updates, state, params, **extra_args)
+    def mark_and_update(updates, state, params=None, **extra_args):
+        mark_gradient(updates)
+        return built.update(updates, state, params, **extra_args)
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    return built._replace(update=mark_and_update) if streaming else built
 
 
 def _as_a_whole(
