@@ -42,6 +42,7 @@ from decentral_jax.topology import Topology
 from decentral_jax.transforms._checked import checked, inner_optimizer
 from decentral_jax.transforms._detag_local import tracking_with_local_steps
 from decentral_jax.transforms._guards import guarded
+from decentral_jax.transforms._leftovers import are_leftovers, without
 from decentral_jax.transforms._local_optimizer import (
     Optimizer,
     OptimizerLike,
@@ -187,7 +188,11 @@ def accelerated_tracking(
                 mixed, tracker = in_groups(all_rounds, (models, tracker), likes)
                 moved = optax.tree.sub(mixed, models)
             # x_{k+1} = AG(x_k) - gamma AG(y_k)
-            step, inner_state = inner.update(tracker, inner_state, params, **extra_args)
+            leftovers = are_leftovers(
+                state.previous, state.tracker, tracker, updates, wire_dtype
+            )
+            signal = without(leftovers, tracker)
+            step, inner_state = inner.update(signal, inner_state, params, **extra_args)
             moved = jax.tree.map(lambda m, u: m + wide(u), moved, step)
             # y_{k+1} = AG(y_k) + G_k - G_{k-1}
             change = optax.tree.sub(total, state.previous)

@@ -15,6 +15,7 @@ from decentral_jax._exchange.axis import AxisName, WorkerAxis
 from decentral_jax._exchange.gossip import accelerated_rounds
 from decentral_jax._exchange.sequencing import in_groups
 from decentral_jax.transforms._checked import checked, inner_optimizer
+from decentral_jax.transforms._leftovers import are_leftovers, without
 
 __all__ = ["LocalDetagState"]
 
@@ -64,9 +65,15 @@ def tracking_with_local_steps(
         active: jax.typing.ArrayLike | None = None,
         **extra_args: Any,
     ) -> tuple[optax.Updates, LocalDetagState]:
+        # After a phase without own gradients, the tracker is the old correction.
+        leftovers = are_leftovers(
+            updates, state.tracker, state.correction, updates, wire_dtype
+        )
         # The correction comes before the optimizer, so that Adam's moments are those
         # of the mean gradient.
-        corrected = jax.tree.map(lambda g, c: wide(g) + c, updates, state.correction)
+        corrected = jax.tree.map(
+            lambda g, c: wide(g) + c, updates, without(leftovers, state.correction)
+        )
         step, inner_state = inner.update(corrected, state.inner, params, **extra_args)
         step = jax.tree.map(wide, step)
         axis = WorkerAxis.bind(axis_name)
@@ -75,6 +82,8 @@ def tracking_with_local_steps(
             lambda y, g: jnp.where(begins, 0, y) + g / local_steps,
             *(state.tracker, corrected),
         )
+        # A leftover has its value for the whole phase at once, and so stays one.
+        tracker = jax.tree.map(jnp.where, leftovers, state.correction, tracker)
 
         def all_rounds(z: PyTree, like: PyTree) -> PyTree:
             options = active, like, wire_dtype

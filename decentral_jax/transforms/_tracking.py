@@ -24,6 +24,7 @@ from decentral_jax._exchange.gossip import (
 from decentral_jax.topology import AnyTopology, check_topology
 from decentral_jax.transforms._checked import checked
 from decentral_jax.transforms._gossip import Order
+from decentral_jax.transforms._leftovers import are_leftovers, without
 
 __all__ = ["TrackGradientsState", "track_gradients"]
 
@@ -108,8 +109,9 @@ def track_gradients(
             # The first tracker is the gradient itself, without mixing.
             tracker = optax.tree.where(state.count == 0, gradient, mixed(corrected))
         count = advance(state.count, topology.period)
+        leftovers = are_leftovers(updates, state.tracker, tracker, updates, wire_dtype)
         state = TrackGradientsState(count, tracker, gradient)
-        return optax.tree.cast_like(tracker, updates), state
+        return optax.tree.cast_like(without(leftovers, tracker), updates), state
 
     return checked(
         "track_gradients",
