@@ -45,7 +45,14 @@ Around the algorithms:
 import importlib
 from typing import Any
 
-from decentral_jax import algorithms, compression, topology, traces, transforms
+from decentral_jax import (
+    algorithms,
+    comparison,
+    compression,
+    topology,
+    traces,
+    transforms,
+)
 from decentral_jax._core.moved import keep_old_paths
 from decentral_jax._core.version import __version__ as __version__
 from decentral_jax._core.wording import fail
@@ -56,6 +63,7 @@ from decentral_jax.communication import (
     CommunicationCost,
     communication_cost,
 )
+from decentral_jax.comparison import compare
 from decentral_jax.evaluation import consensus_distance, eval_params
 from decentral_jax.faults import (
     ZeroNonfiniteState,
@@ -87,6 +95,8 @@ __all__ = [
     "average_by_factors",
     "communication_cost",
     "communication_costs",
+    "compare",
+    "comparison",
     "compression",
     "consensus_distance",
     "eval_params",

@@ -198,6 +198,26 @@ def costs_on(
     return CommunicationCosts(tuple(itertools.islice(costs, steps or period)), period)
 
 
+def costs_of_step(
+    step: Callable[[Any, Any], Any],
+    state: Any,
+    batch: Any,
+    steps: int,
+    axis_sizes: Mapping[str, int],
+    inner: Mapping[str, int] | None,
+) -> list[CommunicationCost]:
+    """Counts what one worker's `state = step(state, batch)` sends in each step."""
+
+    def update(batch, state, _):
+        return (), step(state, batch)
+
+    # The counters in the state are constants of this program.
+    as_optimizer = optax.GradientTransformation(lambda _: state, update)  # pyright: ignore
+    program = _Steps(as_optimizer, batch, axis_sizes, inner, {}, None)
+    program.count(steps)
+    return program.costs
+
+
 # Operations on integers whose results grow evenly if their operands do.
 EVEN = (
     *("add", "sub", "neg", "mul", "select_n", "convert_element_type", "copy"),

@@ -24,7 +24,8 @@ FLOORS = [
     "evaluation loops _rules",
     "transforms workers",
     "algorithms checkpoints data metrics peers testing",
-    "engine sites _hardware __init__",
+    "comparison engine sites _hardware",
+    "__init__",
     "planning v0_1 __main__",
 ]
 FLOOR = {room: floor for floor, rooms in enumerate(FLOORS) for room in rooms.split()}
