@@ -35,6 +35,7 @@ from experiments.relatives import (
 )
 from experiments.reproduce import options as reproduce
 from experiments.settings import RunOptions
+from experiments.suite import options as suite
 from experiments.training import provenance
 
 
@@ -71,6 +72,7 @@ COMMANDS: dict[str, tuple[type, Callable[..., Any]]] = {
     "flat": (flat.Flat, flat.run),
     "spectral-gap": (spectral_gap.SpectralGap, spectral_gap.run),
     "successors": (successors.Successors, successors.run),
+    "suite": (suite.Suite, _imported_late("suite.command")),
     "synthetic": (synthetic.Synthetic, synthetic.run),
     "tables": (named_runs.Tables, named_runs.run),
     "worth": (slow_links.Worth, slow_links.run),

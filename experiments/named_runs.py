@@ -47,7 +47,23 @@ def _claims(paper: str, *pictures: str) -> Run:
     return Run(command, (paper.replace("-", "_"),), tuple((x, x) for x in pictures))
 
 
+def _suite(options: str) -> Run:
+    """Returns a run of the suite."""
+    return Run(f"suite --data-dir {FOLDER} {options}", ("suite",))
+
+
 RUNS = {
+    "suite-rates": _suite("--calls none --factors 0.5 2"),
+    "suite-seen": _suite(
+        "--tasks transformer ResNet Dirichlet --calls ours rivals d-grab"
+    ),
+    "suite-unseen": _suite("--tasks LSTM VAE --calls ours rivals d-grab"),
+    "suite-different-data": _suite("--tasks Dirichlet --calls different-data"),
+    "suite-32-workers": _suite("--tasks LSTM --workers 32"),
+    "suite-longer": _suite("--tasks LSTM --steps 4000"),
+    "suite-rules": _suite(
+        "--tasks transformer LSTM VAE --calls rules --factors 1 --steps 400 1200 4000"
+    ),
     "quality": Run(
         f"quality --data-dir {FOLDER}",
         ("quality", "causes"),

@@ -112,6 +112,31 @@ def python_characters(vocabulary: int) -> Text:
     return _tokenize(*_parts(list(" ".join(_python_help().split()))), vocabulary)
 
 
+def wikitext2_characters(data_dir: str | Path, vocabulary: int) -> Text:
+    """Returns the text "wikitext2" by characters."""
+    train = _wikitext2(data_dir, "train", "valid")
+    return _tokenize(list(train), list(_wikitext2(data_dir, "test")), vocabulary)
+
+
+def shakespeare_subwords(data_dir: str | Path, vocabulary: int) -> Text:
+    """Returns the text "shakespeare" in a byte-pair encoding of its training part.
+
+    Raises:
+      UsageError: If the package `tokenizers` is missing.
+    """
+    try:
+        from tokenizers import ByteLevelBPETokenizer
+    except ImportError:
+        raise UsageError("subwords need a package: pip install tokenizers") from None
+    plays = _text(data_dir, "tinyshakespeare", "input.txt")
+    parts = ["".join(part) for part in _parts(list(plays))]
+    encoding = ByteLevelBPETokenizer()
+    # Of the 256 bytes that it starts with, most never occur.
+    encoding.train_from_iterator(parts[:1], vocabulary + 256, show_progress=False)
+    train, test = (encoding.encode(part).tokens for part in parts)
+    return _tokenize(train, test, vocabulary)
+
+
 def _python_help() -> str:
     topics = pydoc_data.topics.topics
     return "\n".join(topics[topic] for topic in sorted(topics)).lower()
@@ -129,10 +154,13 @@ def _parts(words: list[str]) -> tuple[list[str], list[str]]:
     return words[:train], words[train:]
 
 
-def _wikitext2_words(data_dir: str | Path, *parts: str) -> list[str]:
+def _wikitext2(data_dir: str | Path, *parts: str) -> str:
     names = [name for part in parts for name in (f"wiki.{part}.tokens", f"{part}.txt")]
-    text = _text(data_dir, "wikitext2", *names)
-    return text.replace("\n", f" {_END_OF_LINE} ").split()
+    return _text(data_dir, "wikitext2", *names)
+
+
+def _wikitext2_words(data_dir: str | Path, *parts: str) -> list[str]:
+    return _wikitext2(data_dir, *parts).replace("\n", f" {_END_OF_LINE} ").split()
 
 
 def _text(data_dir: str | Path, sub_folder: str, *names: str) -> str:

@@ -1,0 +1,1 @@
+"""Five unlike tasks, on which each call keeps the settings of the all-reduce."""

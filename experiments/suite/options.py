@@ -1,0 +1,41 @@
+"""The options of `python -m experiments suite`."""
+
+import dataclasses
+from pathlib import Path
+from typing import Literal
+
+from experiments import settings
+from experiments.errors import UsageError
+
+TaskName = Literal["transformer", "ResNet", "Dirichlet", "LSTM", "VAE"]
+Group = Literal["ours", "rivals", "d-grab", "rules", "different-data", "none"]
+
+
+@dataclasses.dataclass
+class Suite(settings.RunOptions):
+    """Trains five unlike tasks with each call, at the settings of their all-reduce."""
+
+    seeds: int = 3
+    """Number of seeds; each seed sets the initial model and the order of the data."""
+    data_dir: Path | None = None
+    """Folder with MNIST, CIFAR-10, Tiny Shakespeare, and WikiText-2."""
+    tasks: tuple[TaskName, ...] = ("transformer", "ResNet", "Dirichlet", "LSTM", "VAE")
+    """The tasks to train."""
+    calls: tuple[Group, ...] = ("ours",)
+    """Groups of calls; "rules" and "different-data" are options of send_less. One
+    worker and an all-reduce always run."""
+    factors: tuple[float, ...] = (0.25, 1.0)
+    """The learning rates, as multiples of the all-reduce's tuned one."""
+    workers: Literal[8, 32] = 8
+    """Number of workers."""
+    steps: tuple[int, ...] = (400,)
+    """Lengths of the runs, each a multiple of 40."""
+
+    def check(self) -> None:
+        """Raises UsageError if any option is out of range."""
+        super().check()
+        settings.check_positive(self, "factors", "steps")
+        if any(steps % 40 for steps in self.steps):
+            raise UsageError(f"steps must be multiples of 40, got {self.steps}.")
+        if self.data_dir is None:
+            raise UsageError("data_dir must name the folder with the data sets.")

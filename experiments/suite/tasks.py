@@ -1,0 +1,218 @@
+"""The five tasks: their data, and the settings that an all-reduce trains them with."""
+
+import dataclasses
+import functools
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import flax.linen as nn
+import jax
+import numpy as np
+import optax
+
+from experiments.data import images, text
+from experiments.suite import models
+
+Batch = Any  # a pytree of NumPy arrays `[examples, ...]`
+Optimizer = optax.GradientTransformation
+
+CONTEXT = 16
+LATENTS = 16
+HELD_OUT = 2048  # examples, at most
+DIRICHLET_ALPHA = 0.1
+EPOCHS = 8  # of the runs in which D-GraB competes
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Task:
+    """A program for an all-reduce. `rate` is tuned for eight workers and `steps`."""
+
+    model: nn.Module
+    train: Batch
+    test: Batch
+    batch_size: int  # per worker
+    rate: float
+    # From the peak learning rate and the number of steps.
+    schedule: Callable[[float, int], optax.Schedule]
+    # The arguments of AdamW, or None for SGD with Nesterov's momentum.
+    adamw: dict[str, float] | None
+    clips: bool = False  # gradients, to the norm 1
+    steps: int = 400
+    labels: np.ndarray | None = None  # by which the workers' data differ, if they do
+    # Draws what is random in a batch.
+    augment: Callable[[Batch, np.random.Generator], Batch] = lambda batch, _: batch
+
+    def shards(self, num_workers: int, rng: np.random.Generator) -> list[np.ndarray]:
+        """Returns the numbers of each worker's examples."""
+        if self.labels is not None:
+            return dirichlet_shards(self.labels, num_workers, self.batch_size, rng)
+        count = len(jax.tree.leaves(self.train)[0])
+        return np.array_split(rng.permutation(count), num_workers)
+
+    def batches(self, num_workers: int, seed: int) -> Iterator[Batch]:
+        """Yields batches of all workers, each of which reshuffles its own shard."""
+        rng = np.random.default_rng(seed)
+        orders = [
+            reshuffled(shard, self.batch_size, rng)
+            for shard in self.shards(num_workers, rng)
+        ]
+        for rows in zip(*orders, strict=True):
+            yield self.augment(take(self.train, np.concatenate(rows)), rng)
+
+
+def take(examples: Batch, rows: Any) -> Batch:
+    """Selects some examples."""
+    return jax.tree.map(lambda x: x[rows], examples)
+
+
+def reshuffled(
+    shard: np.ndarray, batch_size: int, rng: np.random.Generator
+) -> Iterator[np.ndarray]:
+    """Yields full batches of a shard without end, in a new order for each epoch."""
+    while True:
+        used = len(shard) // batch_size * batch_size
+        yield from rng.permutation(shard)[:used].reshape(-1, batch_size)
+
+
+def dirichlet_shards(
+    labels: np.ndarray, num_workers: int, least: int, rng: np.random.Generator
+) -> list[np.ndarray]:
+    """Divides each class by Dirichlet proportions, until no shard is below `least`."""
+    for _ in range(1000):
+        owners = np.zeros_like(labels)
+        for label in np.unique(labels):
+            proportions = rng.dirichlet([DIRICHLET_ALPHA] * num_workers)
+            members = labels == label
+            owners[members] = rng.choice(num_workers, members.sum(), p=proportions)
+        shards = [np.flatnonzero(owners == worker) for worker in range(num_workers)]
+        if min(map(len, shards)) >= least:
+            return shards
+    raise ValueError(f"{len(labels)} examples are too few for {num_workers} workers.")
+
+
+def cosine(rate: float, steps: int) -> optax.Schedule:
+    """Warms up for a tenth of the steps, and decays to 0."""
+    shape = optax.warmup_cosine_decay_schedule(0.0, 1.0, steps // 10, steps)
+    return lambda step: rate * shape(step)
+
+
+def linear(rate: float, steps: int) -> optax.Schedule:
+    """Decays to 0, without a warm-up."""
+    return optax.linear_schedule(rate, 0.0, steps)
+
+
+def constant(rate: float, steps: int) -> optax.Schedule:
+    """Keeps the rate, as small examples often do."""
+    return optax.constant_schedule(rate)
+
+
+def _windows(tokens: np.ndarray) -> np.ndarray:
+    return np.lib.stride_tricks.sliding_window_view(tokens, CONTEXT + 1)[::CONTEXT]
+
+
+@functools.cache
+def _small_mnist(data_dir: Path) -> images.Dataset:
+    """Returns MNIST with 14 by 14 pixels in a row."""
+    mnist = images.load("mnist", data_dir)
+    train, test = (
+        x.reshape(-1, 14, 2, 14, 2).mean((2, 4)).reshape(-1, 196)
+        for x in (mnist.x_train, mnist.x_test)
+    )
+    return mnist._replace(x_train=train, x_test=test)
+
+
+def transformer(data_dir: Path) -> Task:
+    """Predicts 1,024 subwords of Shakespeare's plays."""
+    plays = text.shakespeare_subwords(data_dir, 1024)
+    return Task(
+        models.Transformer(plays.vocabulary),
+        _windows(plays.tokens_train),
+        _windows(plays.tokens_test)[:HELD_OUT],
+        batch_size=4,
+        rate=0.016,
+        schedule=cosine,
+        adamw={"b2": 0.99, "weight_decay": 0.1},
+    )
+
+
+def lstm(data_dir: Path) -> Task:
+    """Predicts the characters of WikiText-2."""
+    articles = text.wikitext2_characters(data_dir, 96)
+    return Task(
+        models.Lstm(articles.vocabulary),
+        _windows(articles.tokens_train),
+        _windows(articles.tokens_test)[::16][:HELD_OUT],
+        batch_size=4,
+        rate=0.032,
+        schedule=linear,
+        adamw={},
+        clips=True,
+    )
+
+
+def vae(data_dir: Path) -> Task:
+    """Encodes MNIST."""
+
+    def with_noise(pixels: np.ndarray, rng: np.random.Generator) -> Batch:
+        return pixels, rng.standard_normal((len(pixels), LATENTS), np.float32)
+
+    mnist = _small_mnist(data_dir)
+    return Task(
+        models.Vae(),
+        mnist.x_train,
+        with_noise(mnist.x_test[:HELD_OUT], np.random.default_rng(0)),
+        batch_size=8,
+        rate=0.008,
+        schedule=constant,
+        adamw={"weight_decay": 0.0},
+        augment=with_noise,
+    )
+
+
+def resnet(data_dir: Path) -> Task:
+    """Classifies the first 4,000 images of CIFAR-10, shifted and mirrored at random."""
+
+    def shifted(batch: Batch, rng: np.random.Generator) -> Batch:
+        pixels, labels = batch
+        mirrors = rng.random((len(pixels), 1, 1, 1)) < 0.5
+        pixels = np.where(mirrors, pixels[:, :, ::-1], pixels)
+        return np.roll(pixels, rng.integers(-3, 4, size=2), (1, 2)), labels
+
+    cifar = images.load("cifar10", data_dir)
+    return Task(
+        models.ResNet(),
+        (cifar.x_train[:4000], cifar.y_train[:4000]),
+        (cifar.x_test[:1000], cifar.y_test[:1000]),
+        batch_size=8,
+        rate=0.4,
+        schedule=cosine,
+        adamw=None,
+        augment=shifted,
+    )
+
+
+def dirichlet(data_dir: Path) -> Task:
+    """Classifies MNIST, of which each worker has mostly two or three digits."""
+    mnist = _small_mnist(data_dir)
+    return Task(
+        models.Classifier(),
+        (mnist.x_train, mnist.y_train),
+        (mnist.x_test, mnist.y_test),
+        batch_size=16,
+        rate=0.032,
+        schedule=cosine,
+        adamw={"weight_decay": 0.01},
+        labels=mnist.y_train,
+    )
+
+
+TASKS = {
+    "transformer": transformer,
+    "ResNet": resnet,
+    "Dirichlet": dirichlet,
+    "LSTM": lstm,
+    "VAE": vae,
+}
+# The settings of the calls were chosen on the other tasks.
+UNSEEN = "LSTM", "VAE"
