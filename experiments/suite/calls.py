@@ -126,14 +126,25 @@ def send_less(
     return _clipped(job, tx)
 
 
-def def_a(job: Job, rate: float, adamw: AdamW, detach: float = 0.5) -> Optimizer:
-    """DEF-A with a sixteenth. The residual takes the place of Adam's momentum."""
-    return dj.detached_sgd(
-        plain(job, rate, adamw, b1=0.0),
-        dj.compression.random_block(16),
-        variant="DEF-A",
-        detach=detach,
-    )
+def without_momentum(job: Job, rate: float, adamw: AdamW = _optax) -> Optimizer:
+    """Returns the task's optimizer without its momentum, and with steps as long."""
+    if job.task.adamw is not None:
+        return plain(job, rate, adamw, b1=0.0)
+    schedule = job.task.schedule(rate / (1 - MOMENTUM), job.task.steps)
+    return _clipped(job, _sgd(schedule, momentum=0.0))
+
+
+def def_a(
+    job: Job,
+    rate: float,
+    adamw: AdamW,
+    optimizer: Callable[[Job, float, AdamW], Optimizer] = without_momentum,
+    **options: Any,
+) -> Optimizer:
+    """DEF-A with a sixteenth. The residual takes the place of the momentum."""
+    block = dj.compression.random_block(16)
+    local = optimizer(job, rate, adamw)
+    return dj.detached_sgd(local, block, variant="DEF-A", **options)
 
 
 def mll_sgd(job: Job, rate: float, adamw: AdamW, tau: int = 2, q: int = 2) -> Optimizer:
@@ -205,8 +216,8 @@ def d_grab(job: Job, rate: float) -> Optimizer:
     return optax.chain(order, plain(job, rate))
 
 
-def _without_momentum(job: Job, rate: float) -> Optimizer:
-    return dj.all_reduce_sgd(plain(job, rate, b1=0.0))
+def _all_reduce_without_momentum(job: Job, rate: float) -> Optimizer:
+    return dj.all_reduce_sgd(without_momentum(job, rate))
 
 
 def _call(
@@ -219,6 +230,7 @@ def _call(
     return Call(made, has_hubs=make in (mll_sgd, hubs), with_sgd=with_sgd)
 
 
+_ADAM_WITHOUT_B1 = functools.partial(plain, b1=0.0)  # SGD keeps its momentum
 _AROUND_ADAM = {
     "DeTAG": detag,
     "D2": d2,
@@ -234,7 +246,8 @@ OURS = {
     "master": Call(master),
 }
 RIVALS = {
-    "all-reduce, b1=0": Call(_without_momentum, with_sgd="all-reduce"),
+    "all-reduce, no momentum": Call(_all_reduce_without_momentum),
+    "DEF-A, with momentum": _call(def_a, dj.worker_adamw, optimizer=plain, detach=0.5),
     **{f"{x}, AccumAdam": _call(make, _accum, x) for x, make in _AROUND_ADAM.items()},
     **{
         f"{x}, higher rate": _call(make, _faster, x) for x, make in _AROUND_ADAM.items()
@@ -243,7 +256,7 @@ RIVALS = {
     "DeTAG, 0.7": _call(detag, _doubled, rounds=4, local_steps=4),
     "D2, 0.7": _call(d2, _doubled, "D2"),
     "send_less, 0.7": _call(send_less, _optax, outer="adaptive", b1=0.5),
-    "DEF-A, 0.7": _call(def_a, _doubled, detach=0.15),
+    "DEF-A, 0.7": _call(def_a, _doubled, optimizer=_ADAM_WITHOUT_B1, detach=0.15),
     "MLL-SGD, 0.7": _call(mll_sgd, _optax, tau=8, q=4),
     "hubs, 0.7": _call(hubs, _optax, outer="adaptive", b1=0.5),
     "master, 0.7": Call(_master_of_0_7, with_sgd="master"),
