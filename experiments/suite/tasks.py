@@ -144,7 +144,7 @@ def lstm(data_dir: Path) -> Task:
         _windows(articles.tokens_train),
         _windows(articles.tokens_test)[::16][:HELD_OUT],
         batch_size=4,
-        rate=0.032,
+        rate=0.064,
         schedule=linear,
         adamw={},
         clips=True,

@@ -1,0 +1,104 @@
+"""Entries that have stopped getting gradients come to rest, also under Adam.
+
+Adam turns any constant, however small, into a full step. So an algorithm that corrects
+gradients before the optimizer must not pass on what rounding has left in its state.
+"""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import decentral_jax as dj
+
+pytestmark = pytest.mark.usefixtures("standard_promotion", "optimized")
+RING = dj.topology.ring(4)
+TOP = dj.compression.top_k(2)
+USED = 200  # the first steps, in which all rows occur
+# With `STALE`, all that put a sum over earlier steps before the optimizer.
+CORRECTING = {
+    "detag": lambda x, **wire: dj.detag(x, RING, rounds=2, **wire),
+    "detag_local_steps": lambda x, **wire: dj.detag(x, RING, local_steps=4, **wire),
+    "dsgt": lambda x, **wire: dj.dsgt(x, RING, **wire),
+    "send_less_weak_correction": lambda x: dj.send_less(
+        x, ratio=60, num_steps=None, different_data=True
+    ),
+}
+# Compression leaves old values in these, by their equations. The reference says so.
+STALE = {
+    "beer": lambda x: dj.beer(x, RING, TOP, consensus_rate=0.3),
+    "ef21": lambda x: dj.ef21(x, TOP),
+    "send_less": lambda x: dj.send_less(
+        x, ratio=30, num_steps=None, different_data=True
+    ),
+}
+OPTIMIZERS = {
+    "adamw": optax.adamw(0.01, b2=0.95, weight_decay=0.0),
+    "worker_adamw": dj.worker_adamw(0.01, b2=0.95, weight_decay=0.0, num_workers=4),
+}
+
+
+def rare_rows(tx, steps):
+    """Returns the mean model's rows `[steps, 8, 4]` that occur only at first."""
+    rng = np.random.default_rng(0)
+    tokens = rng.integers(8, size=(steps, 4, 8))
+    tokens[:USED] = rng.integers(16, size=(USED, 4, 8))
+    counts = (tokens[..., None] == np.arange(16)).mean(2, dtype="float32")[..., None]
+    wanted = rng.standard_normal((16, 4), np.float32)
+
+    def step(carry, count):  # with the gradient of a squared error
+        table, state = carry
+        updates, state = tx.update(count * (table - wanted), state, table)
+        return (table + updates, state), table[8:]
+
+    def run(counts):
+        start = jnp.zeros((16, 4))
+        return dj.scan(step, (start, tx.init(start)), counts)[1]
+
+    return np.mean(jax.jit(jax.vmap(run, 1, axis_name="workers"))(counts), 0)
+
+
+def drift(tx, steps=6000):
+    rows = rare_rows(tx, steps)
+    return np.abs(rows[-1] - rows[steps // 2]).max()
+
+
+@pytest.mark.parametrize("optimizer", OPTIMIZERS)
+@pytest.mark.parametrize("name", CORRECTING)
+def test_rows_that_no_longer_occur_stay(name, optimizer):
+    assert drift(CORRECTING[name](OPTIMIZERS[optimizer])) < 1e-2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", STALE)
+def test_stale_estimates_need_the_references_remedy(name):
+    assert drift(STALE[name](OPTIMIZERS["adamw"])) > 1
+    assert drift(STALE[name](optax.adam(0.01, b2=0.95, eps=1e-4))) < 0.1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wire_dtype", [None, "bfloat16"])
+@pytest.mark.parametrize("name", ["detag", "detag_local_steps", "dsgt"])
+def test_they_stay_in_long_runs_and_with_short_messages(name, wire_dtype):
+    tx = CORRECTING[name](OPTIMIZERS["adamw"], wire_dtype=wire_dtype)
+    assert drift(tx, 20_000) < 1e-2
+
+
+@pytest.mark.parametrize("name", ["detag", "detag_local_steps", "dsgt"])
+def test_a_tiny_gradient_of_one_worker_moves_all(name):
+    """To the others, it looks like a leftover. It must not be lost for that."""
+    tx = CORRECTING[name](optax.sgd(1.0))
+
+    def run(gradient):
+        def step(carry, _):
+            updates, state = tx.update(gradient, carry[1], carry[0])
+            return (carry[0] + updates, state), carry[0]
+
+        return dj.scan(step, (jnp.zeros(1), tx.init(jnp.zeros(1))), None, length=401)[1]
+
+    gradients = np.float32([[4e-6], [0], [0], [0]])
+    models = jax.vmap(run, axis_name="workers")(gradients)
+    calls = 2 if name == "detag" else 1
+    speed = calls * (models[:, 200] - models[:, 400]) / 200
+    assert (speed > 0.2e-6).all()
