@@ -62,7 +62,8 @@ RUNS = {
     "suite-32-workers": _suite("--tasks LSTM --workers 32"),
     "suite-longer": _suite("--tasks LSTM --steps 4000"),
     "suite-rules": _suite(
-        "--tasks transformer LSTM VAE --calls rules --factors 1 --steps 400 1200 4000"
+        "--tasks LSTM transformer --calls rules --factors 1 --steps 400 1200 4000 "
+        "--seeds 2"
     ),
     "quality": Run(
         f"quality --data-dir {FOLDER}",
