@@ -180,3 +180,21 @@ def test_segments_cover_the_text_once(length: int, number: int):
 def test_segments_refuse_bad_lengths(length: int):
     with pytest.raises(ValueError, match=f"length={length} for 10 tokens: pass"):
         text.segments(np.arange(10, dtype=np.int32), length)
+
+
+# The texts of the suite
+
+
+def test_subwords_are_longer_than_characters(tmp_path):
+    plays = " ".join(pydoc_data.topics.topics.values())[:50_000]
+    write_files(tmp_path, {"input.txt": plays})
+    loaded = text.shakespeare_subwords(tmp_path, 500)
+    assert loaded.vocabulary == 500 == loaded.tokens_train.max() + 1
+    assert 5000 < len(loaded.tokens_train) + len(loaded.tokens_test) < 25_000
+
+
+def test_wikitext_by_characters(tmp_path):
+    write_files(tmp_path, {"train.txt": "aab a", "test.txt": "bac"})
+    loaded = text.wikitext2_characters(tmp_path, 3)
+    assert_tokens(loaded.tokens_train, [1, 1, 0, 2, 1])
+    assert_tokens(loaded.tokens_test, [0, 1, 0])

@@ -67,6 +67,9 @@ def send_less(
     The workers take local steps, compress the resulting changes of their models to two
     bits per parameter, and apply the mean change with momentum.
 
+    For a short run, pass `outer="mean"`, and keep the settings of your all-reduce, with
+    `dj.worker_adamw` in place of `optax.adamw`.
+
     For a long run of up to eight workers with similar data, tune the optimizer on one
     machine. For n workers, multiply its learning rate by the square root of n, and
     divide its weight decay by n. If a round trip takes at most half a step, pass
@@ -104,15 +107,17 @@ def send_less(
       streaming: Whether to send one fragment of the model in each step, which
         takes two round trips. With `outer="flat"`, `Workers.spmd` computes the gradient
         meanwhile. Otherwise, the exchange is `dj.stream_changes`, for which CPUs wait.
-      outer: The outer step. "adaptive" is the one above. "flat" is `dj.flat_exchange`,
-        to which the warning above does not apply.
+      outer: The outer step. "adaptive" is the one above. "mean" is
+        :math:`z \leftarrow z - \bar d`, and does not work with `streaming`. "flat" is
+        `dj.flat_exchange`. The warning above applies only to "adaptive".
       axis_name: Name of the JAX axis that runs over the workers, as in `jax.vmap`.
 
     Returns:
       An optax optimizer. Its state adds three copies of the parameters in at least
-      float32, five with `different_data`, or two with the flat rule. Evaluate with
-      `dj.eval_params`, and monitor with `dj.diagnostics`. Its `update` does not accept
-      `active`, nor `worker_weight` if `different_data` is True.
+      float32, or two with the flat rule or the mean, and two more with
+      `different_data`. Evaluate with `dj.eval_params`, and monitor with
+      `dj.diagnostics`. Its `update` does not accept `active`, nor `worker_weight` if
+      `different_data` is True.
 
     Raises:
       TypeError, ValueError: If an argument is invalid. The algorithm's `init` raises a
