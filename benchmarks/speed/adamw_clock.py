@@ -17,6 +17,7 @@ from flax import nnx
 
 import decentral_jax as dj
 from experiments.data.text import load_text
+from experiments.papers.adamw import contenders
 from experiments.papers.adamw.contenders import SITUATIONS, example
 from experiments.papers.adamw.training import Task
 from experiments.support import command
@@ -28,7 +29,7 @@ SPEEDS = {"equal": [1] * 8, "two are 3 times slower": [1] * 6 + [3] * 2}
 # As `python -m experiments adamw --width 32 --steps 640` finds them.
 RATE = 0.01
 TUNED_B1 = 0.5
-MASTER_RATE = RATE * example.METHODS["apam"][1]
+MASTER_RATE = RATE * contenders.MASTER_FACTOR
 
 
 def main() -> None:
@@ -53,7 +54,7 @@ def main() -> None:
         for b1 in (0.9, TUNED_B1)
     ]
     for count in (round(x * gradients) for x in options.lengths):
-        runs.append(("predicted", example.master(MASTER_RATE, count), count, False))
+        runs.append(("predicted", contenders.master(MASTER_RATE, count), count, False))
 
     def rows() -> Iterator[list[object]]:
         for workers, factors in SPEEDS.items():
@@ -67,7 +68,7 @@ def main() -> None:
 
 
 def _adamw(b1: float) -> Any:
-    return example.clipped(example.adamw(RATE, STEPS, b1))
+    return example.clipped(contenders.adamw(RATE, STEPS, b1))
 
 
 def _train(
