@@ -10,11 +10,12 @@ from typing import Any
 import numpy as np
 import optax
 
+from decentral_jax import topology
 from decentral_jax._core.checks import check_int, check_interval, check_optimizer
-from decentral_jax.algorithms import all_reduce_sgd
+from decentral_jax.algorithms import all_reduce_sgd, detag, send_less
 from decentral_jax.communication import CommunicationCost
 from decentral_jax.comparison._results import ALL_REDUCE, ALONE, Comparison, Run
-from decentral_jax.comparison._training import Program, Trainer
+from decentral_jax.comparison._training import Program, Trainer, check_enough_batches
 from decentral_jax.traffic import CommunicationCosts
 from decentral_jax.workers._workers import Workers, check_workers
 
@@ -27,11 +28,11 @@ def compare(
     batches: Sequence[Any] | Callable[[int], Iterable[Any]],
     evaluate: Callable[[Any], Any],
     *,
-    workers: Workers,
     optimizer: FromRate,
     methods: Mapping[str, FromRate],
     rates: Sequence[float],
-    steps: int,
+    workers: Workers | None = None,
+    steps: int | None = None,
     seeds: int = 3,
     evaluations: int = 10,
 ) -> Comparison:
@@ -57,12 +58,13 @@ def compare(
         worker alone gets every n-th example.
       evaluate: Returns the held-out loss of one model, as `Workers.model` gives it: the
         `TrainState`, the nnx model, or the parameters.
-      workers: The workers, such as `dj.Workers(8)`.
       optimizer: A function from a learning rate to your ordinary optimizer, such as
         `optax.adamw`.
-      methods: By name, functions from a learning rate to an algorithm.
+      methods: By name, functions from a learning rate to an algorithm, such as those
+        of `dj.comparison.recommended`.
       rates: The learning rates. Each has its own baselines.
-      steps: Number of steps in a run.
+      workers: The workers. The default is `dj.Workers(8)`.
+      steps: Number of steps in a run. The default is the length of a list of batches.
       seeds: Number of seeds, which count from 0.
       evaluations: Number of points on a curve, at most.
 
@@ -84,7 +86,7 @@ def compare(
       >>> noise = np.random.default_rng(0).standard_normal((50, 4, 20), np.float32)
       >>> result = dj.compare(
       ...     init, step, list(noise), lambda params: params @ params,
-      ...     workers=dj.Workers(4), optimizer=optax.sgd, rates=[0.2], steps=50,
+      ...     workers=dj.Workers(4), optimizer=optax.sgd, rates=[0.2],
       ...     methods={"local": lambda rate: dj.local_sgd(rate, period=5)}, seeds=1,
       ... )  # doctest: +ELLIPSIS
       method      rate    loss  share  bytes per step
@@ -94,8 +96,8 @@ def compare(
       ...
     """
     program = _checked_program(init, step, batches, evaluate)
-    check_workers(workers)
-    steps = check_int("steps", steps, minimum=1)
+    workers = Workers(8) if workers is None else check_workers(workers)
+    steps = _checked_steps(steps, batches)
     seeds = check_int("seeds", seeds, minimum=1)
     points = min(check_int("evaluations", evaluations, minimum=1), steps)
     evaluated = [steps * point // points for point in range(1, points + 1)]
@@ -119,6 +121,33 @@ def compare(
     return comparison
 
 
+def recommended(optimizer: FromRate, num_workers: int = 8) -> dict[str, FromRate]:
+    """Returns two calls of :doc:`/choosing`, as `methods` for `dj.compare`.
+
+    "DeTAG" talks only to its neighbors on a ring, and "send_less" sends a thirtieth of
+    an all-reduce's bytes. Add your own to the dictionary.
+
+    Args:
+      optimizer: A function from a learning rate to each worker's optimizer. In place of
+        Adam or AdamW, take `dj.worker_adamw`; SGD stays as it is.
+      num_workers: Number of workers.
+
+    Example:
+      >>> import decentral_jax as dj, functools
+      >>> adamw = functools.partial(dj.worker_adamw, num_workers=8)
+      >>> list(dj.comparison.recommended(adamw))
+      ['DeTAG', 'send_less']
+    """
+    local = functools.partial(_built, "optimizer", optimizer)
+    graph = topology.ring(check_int("num_workers", num_workers, minimum=1))
+    return {
+        "DeTAG": lambda rate: detag(local(rate), graph, local_steps=2),
+        "send_less": lambda rate: send_less(
+            local(rate), ratio=30, num_steps=None, outer="mean"
+        ),
+    }
+
+
 def _runs(
     trainers: dict[tuple[str, float], Trainer], seeds: int, evaluated: list[int]
 ) -> Iterator[Run]:
@@ -129,6 +158,7 @@ def _runs(
         if name not in sent:
             progress.show(f"tracing {name}")
             sent[name] = _bytes_by_axis(name, trainer.costs)
+    next(iter(trainers.values())).check_evaluation()
     for name, rate in list(trainers):
         trainer = trainers.pop((name, rate))  # Its compiled programs end with it.
         for seed in range(seeds):
@@ -193,6 +223,17 @@ def _checked_program(init: Any, step: Any, batches: Any, evaluate: Any) -> Progr
             "function from a seed to an iterator over them."
         )
     return Program(init, step, lambda seed: batches, evaluate)
+
+
+def _checked_steps(steps: int | None, batches: Any) -> int:
+    if steps is None and callable(batches):
+        raise TypeError(
+            "steps is needed if batches is a function: pass the length of a run."
+        )
+    steps = check_int("steps", len(batches) if steps is None else steps, minimum=1)
+    if not callable(batches):
+        check_enough_batches(len(batches), steps)
+    return steps
 
 
 def _check_methods(methods: Any) -> None:

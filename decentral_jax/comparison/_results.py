@@ -17,6 +17,7 @@ ALL_REDUCE = "all-reduce"
 # A method has one of each, so that curves differ also in gray.
 MARKERS = "os^vDPX*<>"
 LINES = "-", "--", "-."
+TOP_RIGHT: dict[str, Any] = {"ha": "right", "va": "top", "backgroundcolor": "white"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -110,7 +111,9 @@ class Comparison:
         if not rates:
             raise ValueError("no run has finished: let dj.compare run for longer.")
         figure = Figure((2.5 + 4.5 * len(rates), 4), layout="constrained")
-        panels = figure.subplots(1, len(rates), sharey=True, squeeze=False)[0]
+        panels = figure.subplots(
+            1, len(rates), sharex=True, sharey=True, squeeze=False
+        )[0]
         lines = {}
         for panel, rate in zip(panels, rates, strict=True):
             panel.set(title=f"learning rate {rate:g}", xlabel="steps")
@@ -118,11 +121,12 @@ class Comparison:
             for method, style in self._styles().items():
                 if runs := self._runs(method, rate):
                     lines[method] = _draw(panel, runs, style)
+            if diverged := self._diverged(rate):
+                text = "\n".join(["diverged:", *diverged])
+                panel.text(0.97, 0.97, text, transform=panel.transAxes, **TOP_RIGHT)
         panels[0].set_ylabel("loss")
         self._zoom(panels[0])
-        diverged = {run.method for run in self.runs if not math.isfinite(run.loss)}
-        labels = [f"{x} (diverged)" if x in diverged else x for x in lines]
-        figure.legend(lines.values(), labels, loc="outside right upper")
+        figure.legend(lines.values(), lines.keys(), loc="outside right upper")
         if path is not None:
             figure.savefig(path, dpi=150)
         return figure
@@ -157,6 +161,10 @@ class Comparison:
 
     def _rates(self) -> list[float]:
         return list(dict.fromkeys(run.rate for run in self.runs))
+
+    def _diverged(self, rate: float) -> list[str]:
+        runs = (run for run in self.runs if run.rate == rate)
+        return list(dict.fromkeys(x.method for x in runs if not math.isfinite(x.loss)))
 
     def _why_no_share(self, rate: float) -> str | None:
         if not self._runs(ALL_REDUCE, rate):

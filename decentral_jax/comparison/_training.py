@@ -63,8 +63,8 @@ class Program:
         is_array = isinstance(loss, jax.Array | np.ndarray | np.generic)
         if not (loss.shape == () if is_array else isinstance(loss, int | float)):
             raise TypeError(
-                f"evaluate must return one number, got {loss!r}: return the mean loss "
-                "on held-out data."
+                "evaluate must return one number, got the shapes "
+                f"{jax.tree.map(np.shape, loss)}: return the mean held-out loss."
             )
         return float(loss)
 
@@ -82,11 +82,16 @@ class Program:
                 )
             count += 1
             yield batch
-        if count < steps:
-            raise ValueError(
-                f"batches must have steps={steps} batches, got {count}: repeat the "
-                "data, or pass fewer steps."
-            )
+        check_enough_batches(count, steps)
+
+
+def check_enough_batches(count: int, steps: int) -> None:
+    """Checks that there is a batch for each step."""
+    if count < steps:
+        raise ValueError(
+            f"batches must have steps={steps} batches, got {count}: repeat the data, "
+            "or pass fewer steps."
+        )
 
 
 class Trainer:
@@ -108,6 +113,7 @@ class Trainer:
         self._tx = tx
         self._steps = steps
         self._parts = workers.num_workers
+        self._structures: dict[str, Any] = {}
         self._workers = _one_of(workers) if alone else workers
         self._step = self._workers.spmd(
             program.next_state, donate_argnums=0, in_place=False, batch_argnames="batch"
@@ -128,18 +134,31 @@ class Trainer:
         self, seed: int, evaluated: Iterable[int], report: Callable[[int, float], None]
     ) -> dict[int, float]:
         """Returns the loss after some steps, up to the first one that is not finite."""
-        state = self._workers.replicate(self._program.start(self._tx, seed))
-        if outermost(state, "RngKey"):
-            state = self._with_own_keys(state)
-        curve, due = {}, set(evaluated)
+        state, curve, due = self._start(seed), {}, set(evaluated)
         for count, batch in enumerate(self._batches(seed), start=1):
             state = self._step(state, batch)
             if count in due:
-                curve[count] = self._program.loss(self._workers.model(*state[1::-1]))
+                curve[count] = self._loss(state)
                 report(count, curve[count])
                 if not math.isfinite(curve[count]):
                     break
         return curve
+
+    def check_evaluation(self) -> None:
+        """Evaluates a first model, so that an error there costs no training."""
+        self._loss(self._start(0))
+
+    def _loss(self, state: State) -> float:
+        return self._program.loss(self._workers.model(*state[1::-1]))
+
+    def _start(self, seed: int) -> State:
+        """Returns the first state of all workers."""
+        leaves, structure = jax.tree.flatten(self._program.start(self._tx, seed))
+        # A new `functools.partial` or bound method in a model equals no earlier one, so
+        # each seed would compile again. Structures that print alike count as the same.
+        structure = self._structures.setdefault(str(structure), structure)
+        state = self._workers.replicate(structure.unflatten(leaves))
+        return self._with_own_keys(state) if outermost(state, "RngKey") else state
 
     def _batches(self, seed: int) -> Iterator[PyTree]:
         """Yields the batches. One worker gets every n-th example, from all parts."""

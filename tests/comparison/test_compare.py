@@ -1,5 +1,6 @@
 """`dj.compare` runs a user's program as the user would, and reports what happened."""
 
+import functools
 import math
 import re
 
@@ -95,7 +96,8 @@ def test_a_run_that_diverges_becomes_a_row(tmp_path):
     assert re.search("wild +0.25 +diverged in 2 of 2 +0\n", str(result))
     figure = result.plot(tmp_path / "curves.png")
     labels = [text.get_text() for text in figure.legends[0].get_texts()]
-    assert labels == ["one worker", "all-reduce", "wild (diverged)", "local"]
+    assert labels == ["one worker", "all-reduce", "wild", "local"]
+    assert [text.get_text() for text in figure.axes[0].texts] == ["diverged:\nwild"]
     assert figure.axes[0].get_ylim()[1] < 100
     assert (tmp_path / "curves.png").read_bytes().startswith(b"\x89PNG")
 
@@ -132,7 +134,7 @@ def test_a_share_needs_a_gain_beyond_the_spread(alone, share):
 
 @pytest.mark.parametrize("finished", [0, 1, 5])
 def test_ctrl_c_keeps_the_finished_runs(finished, capsys):
-    answers = iter(range(finished))
+    answers = iter(range(1 + finished))  # The first is a check before the runs.
 
     def evaluate(params):
         if next(answers, None) is None:
@@ -218,6 +220,32 @@ def test_nnx_workers_draw_their_own_numbers():
     assert result.runs[0].loss / result.runs[1].loss == pytest.approx(4, 0.2)
 
 
+def test_the_defaults_are_eight_workers_and_all_batches():
+    methods = dj.comparison.recommended(optax.sgd)
+    result = compare(batches=[*batches(0)], workers=None, steps=None, methods=methods)
+    assert max(result.runs[0].curve) == STEPS
+    assert result.runs[2].bytes_by_axis == {"workers": 2 * 7 / 8 * 200}
+    assert result.share("DeTAG", RATE) == pytest.approx(1, 1e-3)
+    assert result.share("send_less", RATE) > 0.9
+
+
+def test_seeds_share_a_program_although_their_functions_are_new():
+    traces = []
+
+    def with_new_function(tx, seed):
+        update = jax.tree_util.Partial(functools.partial(tx.update))
+        return *init(tx, seed)[:2], update
+
+    def counted(*args):
+        traces.append(None)
+        return step(*args)
+
+    compare(init=with_new_function, step=counted, methods={}, seeds=1)
+    once = len(traces)
+    compare(init=with_new_function, step=counted, methods={}, seeds=3)
+    assert len(traces) == 2 * once
+
+
 BAD = {
     "init a state": ({"init": ()}, r"TypeError: init\(tx, seed\) must be a function"),
     "init gives arrays": ({"init": lambda *_: jnp.ones(3)}, "TypeError: init must re"),
@@ -225,6 +253,8 @@ BAD = {
     "evaluate gives two": ({"evaluate": lambda x: (1, 2)}, "TypeError: .*one number"),
     "an iterator": ({"batches": iter([])}, "TypeError: .*reads them again"),
     "few batches": ({"steps": 13}, "ValueError: .*steps=13 batches, got 12"),
+    "a short list": ({"batches": [*batches(0)[:3]]}, "ValueError: .*got 3"),
+    "a stream without steps": ({"steps": None}, "TypeError: steps is needed"),
     "uneven batches": ({"workers": 3}, "ValueError: .*multiple of 3 examples"),
     "no steps": ({"steps": 0}, "ValueError: steps"),
     "no seeds": ({"seeds": 0}, "ValueError: seeds"),
