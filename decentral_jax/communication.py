@@ -269,9 +269,9 @@ class Messages(Numbers):
         return send
 
     def rule(self, eqn: JaxprEqn) -> Rule:
-        if "mesh" not in eqn.params:
+        if eqn.primitive.name != "shard_map":
             return super().rule(eqn)
-        # A `shard_map`. The sizes of its axes hold only inside.
+        # The sizes of its axes hold only inside.
         inside = copy.copy(self)
         inside._plans = {}
         inside._sizes = {**self._sizes, **eqn.params["mesh"].shape}
@@ -293,7 +293,7 @@ class Messages(Numbers):
             return [replace(x, kind="all-gather") for x in events]
         if eqn.primitive.name == "scan":
             times = params["length"]
-        if getattr(params.get("mesh"), "manual_axes", ()):
+        if eqn.primitive.name == "shard_map" and params["mesh"].manual_axes:
             # A map over the devices of a worker, of which each one sends its own part.
             sizes = params["mesh"].shape
             devices = math.prod(sizes[axis] for axis in mapped_axes(eqn))

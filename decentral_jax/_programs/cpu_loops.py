@@ -42,7 +42,7 @@ def _with_form_for_cpus(eqn: JaxprEqn) -> JaxprEqn:
             default=functools.partial(eqn.primitive.bind, **eqn.params),
         )
 
-    with eqn.ctx.manager:
+    with eqn.ctx.manager, jax.disable_jit(False):
         (call,) = jax.make_jaxpr(on_any_device)(*(x.aval for x in eqn.invars)).eqns
     return eqn.replace(primitive=call.primitive, params=call.params)
 
@@ -82,9 +82,16 @@ def _with_channels_last(
     shape = jax.eval_shape(convolve, kernel).shape
     if kernel.shape[1] not in PAIRED_WIDTHS or shape[2] % 2:
         return convolve(kernel)
-    shifted = [jnp.pad(kernel, [(0, 0), (k, 1 - k), (0, 0), (0, 0)]) for k in (0, 1)]
-    of_pairs = lax.optimization_barrier(jnp.concatenate(shifted, -1))
-    return convolve(of_pairs, window_strides=(1, 2)).reshape(shape)
+
+    def in_pairs() -> jax.Array:
+        shifted = [
+            jnp.pad(kernel, [(0, 0), (k, 1 - k), (0, 0), (0, 0)]) for k in (0, 1)
+        ]
+        of_pairs = lax.optimization_barrier(jnp.concatenate(shifted, -1))
+        return convolve(of_pairs, window_strides=(1, 2)).reshape(shape)
+
+    # The zeros of the wider kernel would carry a NaN or an infinity to the next pixel.
+    return lax.cond(jnp.isfinite(images).all(), in_pairs, lambda: convolve(kernel))
 
 
 def _pooling_gradient(cotangent: jax.Array, x: jax.Array, **params: Any) -> jax.Array:

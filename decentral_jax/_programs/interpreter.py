@@ -21,6 +21,7 @@ from decentral_jax._programs.jaxprs import (
     inner_programs,
     is_discrete,
     opened,
+    references,
     run_equation,
     split_scan,
 )
@@ -29,16 +30,19 @@ Value = TypeVar("Value")
 Events = list[Any]
 
 # Function from the values of an equation's operands to those of its results, which also
-# appends the equation's events to its second argument. Missing results are unknown.
+# appends the equation's events to its second argument. Missing results are unknown. If
+# it writes to a mutable array, it replaces that one's value in its first argument.
 Rule = Callable[[list[Any], list[Any]], Sequence[Any]]
 
 
 class _Plan(NamedTuple):
     """The equations of a program that matter. Variables have numbers, inputs first."""
 
-    steps: list[tuple[Rule, list[int], list[int]]]  # with numbers of operands, results
+    # With the numbers of operands and results, and the positions of mutable operands.
+    steps: list[tuple[Rule, list[int], list[int], list[int]]]
     values: list[Any]  # constants; `unknown` at all other numbers
     results: list[int]
+    mutable: list[int]  # positions of the arguments that are mutable arrays
 
 
 class Interpreter(Generic[Value]):
@@ -52,14 +56,22 @@ class Interpreter(Generic[Value]):
     def __call__(
         self, program: Any, args: Sequence[Value]
     ) -> tuple[list[Value], Events]:
-        """Returns the values of a program's results, and its events."""
+        """Returns the values of a program's results, and its events.
+
+        If `args` is a list, it receives the new values of mutable arrays.
+        """
         jaxpr, consts = opened(program)
         plan = self._plans.get(jaxpr) or self._plan(jaxpr, consts)
         values, events = [*args, *plan.values[len(args) :]], []
-        for rule, operands, results in plan.steps:
-            found = rule([values[i] for i in operands], events)
-            for i, value in zip(results, found, strict=False):
+        for rule, operands, results, mutable in plan.steps:
+            given = [values[i] for i in operands]
+            for i, value in zip(results, rule(given, events), strict=False):
                 values[i] = value
+            for k in mutable:
+                values[operands[k]] = given[k]
+        if isinstance(args, list):
+            for k in plan.mutable:
+                args[k] = values[k]
         return [values[i] for i in plan.results], events
 
     # What a subclass defines
@@ -121,17 +133,31 @@ class Interpreter(Generic[Value]):
             if self.matters(eqn, any(atom in numbers for atom in eqn.outvars)):
                 outputs = [number(atom) for atom in eqn.outvars]
                 operands = [number(atom) for atom in eqn.invars]
-                steps.append((self.rule(eqn), operands, outputs))
-        self._plans[jaxpr] = _Plan(steps[::-1], values, results)
+                steps.append(
+                    (self.rule(eqn), operands, outputs, references(eqn.invars))
+                )
+        mutable = references(jaxpr.invars)
+        self._plans[jaxpr] = _Plan(steps[::-1], values, results, mutable)
         return self._plans[jaxpr]
 
     def rule(self, eqn: JaxprEqn) -> Rule:
         """Returns the rule of any equation."""
         rules = {"cond": self.cond, "scan": self.scan, "while": self.while_loop}
+        rules |= {"swap": self._write, "addupdate": self._write}
         if eqn.primitive.name in rules:
             return partial(rules[eqn.primitive.name], eqn)
         programs = inner_programs(eqn)
         return partial(self.call, eqn, programs) if programs else self.operation(eqn)
+
+    def _write(
+        self, eqn: JaxprEqn, values: list[Value], events: Events
+    ) -> Sequence[Value]:
+        """Interprets a write to a mutable array; `swap` returns the old entries."""
+        old, _, *indices = values
+        whole, part = (getattr(x.aval, "shape", None) for x in eqn.invars[:2])
+        replaces = eqn.primitive.name == "swap" and whole == part
+        values[0] = self.depends(values[1:] if replaces else values)
+        return [self.depends([old, *indices])]
 
     def call(
         self, eqn: JaxprEqn, programs: list[Any], values: list[Value], events: Events
@@ -155,8 +181,12 @@ class Interpreter(Generic[Value]):
     def cond(
         self, eqn: JaxprEqn, values: list[Value], events: Events
     ) -> Sequence[Value]:
-        condition, *operands = values
-        branches = [self(branch, operands) for branch in eqn.params["branches"]]
+        condition = values[0]
+        operands = [values[1:] for _ in eqn.params["branches"]]
+        branches = [*map(self, eqn.params["branches"], operands)]
+        for k in references(eqn.invars):
+            if any(given[k - 1] is not values[k] for given in operands):
+                values[k] = self.chosen(condition, [given[k - 1] for given in operands])
         events += self.combine(eqn, condition, [inside for _, inside in branches])
         results = zip(*(found for found, _ in branches), strict=True)
         return [self.chosen(condition, each) for each in results]
@@ -168,7 +198,9 @@ class Interpreter(Generic[Value]):
         # Operands: constants of the condition, constants of the body, initial carry.
         first = eqn.params["cond_nconsts"]
         second = first + eqn.params["body_nconsts"]
-        carry, inside = self._repeat(body, values[first:second], values[second:], [])
+        fixed = values[first:second]
+        carry, inside = self._repeat(body, fixed, values[second:], [])
+        values[first:second] = fixed
         (condition,), tested = self(test, [*values[:first], *carry])
         events += self.combine(eqn, condition, [tested, inside])
         return [self.chosen(condition, [value]) for value in carry]
@@ -176,8 +208,9 @@ class Interpreter(Generic[Value]):
     def scan(
         self, eqn: JaxprEqn, values: list[Value], events: Events
     ) -> Sequence[Value]:
-        operands = split_scan(eqn, values)
-        results, inside = self._repeat(eqn.params["jaxpr"], *operands)
+        fixed, carry, rows = split_scan(eqn, values)
+        results, inside = self._repeat(eqn.params["jaxpr"], fixed, carry, rows)
+        values[: len(fixed)] = fixed
         events += self.combine(eqn, None, [inside])
         return results
 
@@ -186,14 +219,18 @@ class Interpreter(Generic[Value]):
     ) -> tuple[list[Value], Events]:
         """Returns what a loop's body returns in any iteration, and its events in one.
 
-        The loop below ends because `join` only widens values, and not forever.
+        Mutable arrays in `fixed` receive their new values. The loop below ends because
+        `join` only widens values, and not forever.
         """
         while True:
-            results, inside = self(body, [*fixed, *carry, *rows])
+            args = [*fixed, *carry, *rows]
+            results, inside = self(body, args)
+            pairs = zip(fixed, args, strict=False)
+            written = [a if a is b else self.join([a, b]) for a, b in pairs]
             new = [self.join(pair) for pair in zip(carry, results, strict=False)]
-            if new == carry:
+            if (written, new) == (fixed, carry):
                 return [*carry, *results[len(carry) :]], inside
-            carry = new
+            fixed[:], carry = written, new
 
 
 class Sources(Interpreter[frozenset[int]]):

@@ -112,45 +112,71 @@ def on_abstract_devices(
 
 
 def opened(program: Any) -> tuple[Jaxpr, Sequence[Any]]:
-    """Returns the jaxpr of a program, closed or not, and its constants."""
+    """Returns the jaxpr of a program, closed or not, and its constants.
+
+    In newer versions of JAX, the two kinds are one class, which will lose `jaxpr`.
+    """
     return getattr(program, "jaxpr", program), getattr(program, "consts", ())
 
 
 def inner_programs(eqn: Any) -> list[Any]:
     """Returns the programs that an equation calls, as closed or open jaxprs."""
+    values = [*eqn.params.values()]
+    # JAX's newer remat and custom derivatives are objects that hold their parameters.
+    for value in getattr(eqn.params.get("_prim"), "params", {}).values():
+        values.append(value.jaxpr if isinstance(value, jax.stages.Traced) else value)
     programs = []
-    for value in eqn.params.values():
+    for value in values:
         items = value if isinstance(value, (tuple, list)) else (value,)
         programs += [item for item in items if hasattr(item, "eqns")]
     return programs
 
 
-def rewritten(program: Any, change: Callable[[JaxprEqn], JaxprEqn | None]) -> Any:
-    """Changes each equation, also of the programs that they call; None removes it."""
+def _with_fields(program: Any, **fields: Any) -> Any:
+    """Replaces fields of a program's jaxpr. A closed one keeps its constants."""
     jaxpr, _ = opened(program)
+    new = jaxpr.replace(**fields)
+    return new if jaxpr is program else program.replace(jaxpr=new)
+
+
+def rewritten(program: Any, change: Callable[[JaxprEqn], JaxprEqn | None]) -> Any:
+    """Changes each equation, also of the programs that they call; None removes it.
+
+    Kernels stay as they are, because only some operations may occur in them.
+    """
 
     def inside(param: Any) -> Any:
         if type(param) is tuple:
             return tuple(map(inside, param))
         return rewritten(param, change) if hasattr(param, "eqns") else param
 
-    eqns = [
-        change(eqn.replace(params={name: inside(x) for name, x in eqn.params.items()}))
-        for eqn in jaxpr.eqns
-    ]
-    new = jaxpr.replace(eqns=[eqn for eqn in eqns if eqn is not None])
-    return new if jaxpr is program else program.replace(jaxpr=new)
+    def changed(eqn: JaxprEqn) -> JaxprEqn | None:
+        if eqn.primitive.name == "pallas_call":
+            return eqn
+        return change(eqn.replace(params={k: inside(x) for k, x in eqn.params.items()}))
+
+    eqns = map(changed, opened(program)[0].eqns)
+    return _with_fields(program, eqns=[eqn for eqn in eqns if eqn is not None])
 
 
 def without_callbacks(program: Any) -> Any:
     """Returns a program without its callbacks that return nothing, such as prints."""
-    return rewritten(program, lambda eqn: eqn if eqn.outvars else None)
+
+    def unless_callback(eqn: JaxprEqn) -> JaxprEqn | None:
+        return eqn if eqn.outvars or references(eqn.invars) else None
+
+    return rewritten(program, unless_callback)
 
 
 def with_results(program: Any, positions: Sequence[int]) -> Any:
     """Returns a closed jaxpr with only some of its results."""
-    outvars = [program.jaxpr.outvars[i] for i in positions]
-    return program.replace(jaxpr=program.jaxpr.replace(outvars=outvars))
+    outvars = opened(program)[0].outvars
+    return _with_fields(program, outvars=[outvars[i] for i in positions])
+
+
+def references(atoms: Sequence[Any]) -> list[int]:
+    """Returns the positions of the mutable arrays, those of `jax.new_ref`."""
+    return [i for i, x in enumerate(atoms) if isinstance(x.aval, jax.ref.AbstractRef)]
 
 
 def split_scan(eqn: JaxprEqn, operands: Sequence[Any]) -> tuple[Any, Any, Any]:
@@ -159,7 +185,7 @@ def split_scan(eqn: JaxprEqn, operands: Sequence[Any]) -> tuple[Any, Any, Any]:
     Scanned arrays have one more axis outside of the loop than inside. The parameters
     that hold the numbers have different names in different versions of JAX.
     """
-    body = eqn.params["jaxpr"].jaxpr
+    body, _ = opened(eqn.params["jaxpr"])
 
     def longer(outside, inside):
         pairs = zip(outside, inside, strict=True)
@@ -205,7 +231,8 @@ def outer_axes(program: Any) -> frozenset[str]:
 
 def named_axes(eqn: Any) -> frozenset[str]:
     """Returns the names of the axes in an equation's parameters and effects."""
-    names = [getattr(effect, "name", None) for effect in eqn.effects]
+    # Other effects have names, too, such as "Read". JAX does not export the class.
+    names = [x.name for x in eqn.effects if type(x).__name__ == "NamedAxisEffect"]
     for key in AXIS_PARAMS:
         value = eqn.params.get(key, ())
         names += value if isinstance(value, (tuple, list)) else (value,)
@@ -233,7 +260,7 @@ def run_equation(eqn: Any, values: Sequence[Any]) -> Sequence[Any]:
 
 def needed_inputs(program: Any, output: int) -> frozenset[int]:
     """Returns the numbers of the inputs on which an output of a program depends."""
-    jaxpr = program.jaxpr
+    jaxpr, _ = opened(program)
     needed = {id(jaxpr.outvars[output])}
     for eqn in reversed(jaxpr.eqns):
         if not needed.isdisjoint(map(id, eqn.outvars)):

@@ -28,6 +28,7 @@ from decentral_jax._programs.jaxprs import (
     axes_of,
     is_discrete,
     named_axes,
+    opened,
 )
 
 # Names of the jitted functions that mark a value that must be equal on all workers.
@@ -105,16 +106,17 @@ def check_lockstep(
     # are data, such as tokens.
     axes = frozenset(name for name, size in sizes.items() if size > 1)
     interpreter, data = _Origins(axes), _Origin(axes)
+    jaxpr, _ = opened(program)
     origins = [
         _Origin(frozenset(), *[frozenset([i])] * 2)
         if _is_counter(var.aval)
         else (data if i < num_own else COMMON)
-        for i, var in enumerate(program.jaxpr.invars)
+        for i, var in enumerate(jaxpr.invars)
     ]
     results, _ = interpreter(program, origins)
     # A counter that decides about collectives must not return with a later value that
     # differs between workers.
-    for path, value, origin in zip(paths, program.jaxpr.outvars, results, strict=False):
+    for path, value, origin in zip(paths, jaxpr.outvars, results, strict=False):
         stops = _is_counter(value.aval) and origin.varies
         if stops and origin.is_later & interpreter.deciding:
             raise ValueError(
@@ -130,7 +132,7 @@ def check_lockstep(
 
 def _is_counter(x: Any) -> bool:
     """Returns whether an array may count steps, or say whether one is due."""
-    return math.prod(x.shape) == 1 and is_discrete(x.dtype)
+    return math.prod(getattr(x, "shape", [0])) == 1 and is_discrete(x.dtype)
 
 
 class _Origins(Interpreter[_Origin]):

@@ -79,7 +79,7 @@ class CutStep:
         done = {*map(id, early)} - {*map(id, _of_scalars(self._program))}
         self._rest = [eqn for eqn in eqns if id(eqn) not in done]
         read = _variables(x for eqn in self._rest for x in eqn.invars)
-        read |= _variables(self._program.jaxpr.outvars)
+        read |= _variables(jaxprs.opened(self._program)[0].outvars)
         results = [x for eqn in eqns if id(eqn) in done for x in eqn.outvars]
         self._handed = [x for x in results if x in read]
 
@@ -101,7 +101,9 @@ class CutStep:
         """Returns the results of the program, given those of the other two parts."""
         values = self._arguments(leaves)
         values |= {self._handed[k]: x for k, x in handed.items()}
-        return jaxprs.run_equations(self._rest, values, self._program.jaxpr.outvars)
+        return jaxprs.run_equations(
+            self._rest, values, jaxprs.opened(self._program)[0].outvars
+        )
 
     def _run_early(
         self, eqns: Sequence[JaxprEqn], leaves: Sequence[jax.Array]
@@ -134,7 +136,7 @@ def _needed_for(mark: str, eqns: Sequence[JaxprEqn]) -> list[JaxprEqn]:
 
 def _of_scalars(program: Any) -> list[JaxprEqn]:
     """Returns the equations that depend only on scalar integers among the arguments."""
-    scalars = {x for x in program.jaxpr.invars if jaxprs.is_counter(x.aval)}
+    scalars = {x for x in jaxprs.opened(program)[0].invars if jaxprs.is_counter(x.aval)}
     found = []
     for eqn in program.eqns:
         is_small = all(jaxprs.is_counter(x.aval) for x in eqn.outvars)

@@ -74,3 +74,14 @@ def test_pooling(padding, width, window, is_max):
 
     text = rewritten_after_a_check(pool, (2, 4, width, 3)).lower().as_text()
     assert ("scatter" not in text) == (is_max and (width, window) == (6, 2))
+
+
+@pytest.mark.parametrize("bad", [np.nan, np.inf])
+def test_a_bad_pixel_reaches_only_the_windows_that_hold_it(bad):
+    def convolve(images, kernel):
+        return lax.conv(images, kernel, (1, 1), "VALID")
+
+    args = np.ones((1, 1, 4, 10), "float32"), np.ones((2, 1, 3, 3), "float32")
+    args[0][..., -1] = bad
+    program = for_cpu_loops(jax.make_jaxpr(convolve)(*args))
+    np.testing.assert_array_equal(run_program(program, args)[0], convolve(*args))

@@ -301,3 +301,36 @@ def test_unrelated_counters_may_differ():
 def test_errors_of_the_function_are_passed_on():
     with pytest.raises(ZeroDivisionError):
         workers_on(8).spmd(lambda x: x / (1 // 0))(jnp.ones(N))
+
+
+def _in_a_branch(reference, value):
+    lax.cond(value > 0, lambda: reference.__setitem__(..., 1.0), lambda: None)
+
+
+# Ways in which a value reaches a mutable array.
+WRITES = {
+    "set": lambda reference, value: reference.__setitem__(..., value),
+    "add": lambda reference, value: jax.ref.addupdate(reference, ..., value),
+    "in a jit": jax.jit(lambda reference, value: reference.__setitem__(..., value)),
+    "in a branch": _in_a_branch,
+    "in a loop": lambda reference, value: lax.fori_loop(
+        0, 2, lambda *_: reference.__setitem__(..., value), None
+    ),
+}
+
+
+@pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
+def test_a_mutable_array_carries_what_was_written(write, standard_promotion):
+    def traced(prepare, afterward=lambda reference: None):
+        def step(x):
+            reference = jax.new_ref(jnp.float32(0))
+            write(reference, prepare(x.max()))
+            afterward(reference)
+            return lax.cond(reference[...] > 3, dj.average, lambda x: x, x)
+
+        return workers_on(N).spmd(step).trace(np.zeros((N, 2), "float32"))
+
+    with pytest.raises(ValueError, match="the condition of a branch must be equal"):
+        traced(lambda value: value)
+    traced(dj.average)
+    traced(lambda value: value, lambda reference: reference.__setitem__(..., 4.0))
