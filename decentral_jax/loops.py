@@ -63,7 +63,10 @@ def scan(
 
     def first_steps(carry):
         # A loop without a carry finds the type of an `x`, even if `xs` is empty.
-        return lax.scan(lambda _, x: (None, step(carry, x)[0]), None, xs, length)[1]
+        def leaves(_, x):  # The carry's own classes may refuse stacked arrays.
+            return None, jax.tree.leaves(step(carry, x)[0])
+
+        return lax.scan(leaves, None, xs, length)[1]
 
     def settled(carry):
         # Each round adds an axis to some array, so there are only a few.

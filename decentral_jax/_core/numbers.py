@@ -56,7 +56,9 @@ def wide_zeros(x: jax.typing.ArrayLike) -> jax.Array:
     """
     if isinstance(x, jax.ShapeDtypeStruct | jax.Array) and not isinstance(x, Tracer):
         dtype = widened(jnp.result_type(x.dtype))
-        if (device := _only_device(x)) is None:
+        # A mesh that is set overrides the default device.
+        has_mesh = not jax.sharding.get_abstract_mesh().empty
+        if (device := _only_device(x)) is None or has_mesh:
             return jnp.zeros_like(x, dtype)
         # These are not committed, so they follow parameters that move to a mesh later.
         with jax.default_device(device):

@@ -8,7 +8,7 @@ from typing import Any, Self
 
 from decentral_jax._core.checks import check_int
 from decentral_jax._core.numbers import PyTree
-from decentral_jax.data._reads import Read, note_ordered, reading
+from decentral_jax.data._reads import Read, note_ordered, read_next
 from decentral_jax.workers._workers import Workers, check_workers
 
 logger = logging.getLogger(__package__)
@@ -48,8 +48,7 @@ class Prefetcher(Iterator[PyTree]):
             if any(read.ends_epoch for *_, read in self._ahead):
                 break
             try:
-                with reading(self._iterator) as read:
-                    batch = next(self._iterator)
+                batch, read = read_next(self._iterator)
             except StopIteration:
                 self._has_ended = True
                 break

@@ -6,10 +6,10 @@ rebuild each batch. So the message travels beside the call of `next`. Such a gen
 may also ask for a new order at any time, so nothing is read ahead through it.
 """
 
-import contextlib
 import contextvars
 import dataclasses
 from collections.abc import Iterator
+from typing import Any
 
 
 @dataclasses.dataclass
@@ -25,13 +25,12 @@ class Read:
 _PRESENT = contextvars.ContextVar[Read | None]("read", default=None)
 
 
-@contextlib.contextmanager
-def reading(source: object) -> Iterator[Read]:
-    """Begins a read, which may be part of another `Prefetcher`'s."""
+def read_next(source: Iterator[Any]) -> tuple[Any, Read]:
+    """Calls `next`, which may be part of another `Prefetcher`'s read."""
     read = Read(source)
     token = _PRESENT.set(read)
     try:
-        yield read
+        return next(source), read
     finally:
         _PRESENT.reset(token)
 

@@ -99,7 +99,8 @@ def in_epoch(data: Any, epoch: int, reshuffles: bool, regroups: bool) -> Any:
 
 def _count_shuffles(data: Any) -> int | None:
     """Counts the shuffles of a pipeline, or returns None if one might not follow."""
-    if not data.parents:
+    # A program's own class need not call the `__init__` that sets the parents.
+    if not getattr(data, "parents", ()):
         return 0
     if type(data) is REPEAT or type(data) not in INDIFFERENT_TO_ORDER:
         return None

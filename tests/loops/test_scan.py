@@ -1,6 +1,9 @@
 """`dj.scan`, and the types under `shard_map` on which released programs rely."""
 
+import dataclasses
+
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
@@ -100,3 +103,22 @@ def test_a_conditional_update_leaves_a_shared_model_shared():
         return dj.scan(step, start, VALUES[:1])[0][1][0]
 
     np.testing.assert_allclose(shard_map(run, 8)(VALUES), 0.2 * VALUES.sum(), rtol=1e-6)
+
+
+def test_the_carrys_class_gets_only_arrays_of_its_own_shapes():
+    @jax.tree_util.register_dataclass
+    @dataclasses.dataclass
+    class Vector:
+        entries: jax.Array
+
+        def __post_init__(self):
+            assert getattr(self.entries, "ndim", 1) == 1
+
+    mesh, spec = jax.sharding.Mesh(jax.devices()[:2], "workers"), jax.P("workers")
+
+    @jax.shard_map(mesh=mesh, in_specs=spec, out_specs=spec)
+    def total(xs):
+        start = Vector(jnp.zeros(1))
+        return dj.scan(lambda s, x: (Vector(s.entries + x), None), start, xs)[0].entries
+
+    assert jax.jit(total)(np.arange(8, dtype="float32")).tolist() == [6, 22]

@@ -10,6 +10,7 @@ import pytest
 
 import decentral_jax as dj
 from decentral_jax.sites._examples import Examples, Order
+from decentral_jax.sites._grain import in_epoch
 from tests.support.sites.pipelines import COUNT, EPOCHS, PIPELINES, REGROUPED, read
 
 # Of these, version 0.5.0 read other examples than the pipeline's in its second pass.
@@ -146,3 +147,19 @@ def test_repeat_reads_as_version_0_5_did(name, tmp_path):
 def test_repeat_needs_grain():
     with pytest.raises(TypeError, match="pass the number of passes as epochs"):
         Examples.of(np.arange(3), repeat=True)
+
+
+@pytest.mark.parametrize("regroups", [False, True])
+def test_a_zip_of_own_datasets_without_parents_has_a_second_pass(regroups):
+    class Column(grain.MapDataset):
+        def __init__(self):  # Grain does not require that of its own class.
+            self.values = range(12)
+
+        def __len__(self):
+            return len(self.values)
+
+        def __getitem__(self, index):
+            return self.values[index % len(self)]
+
+    data = grain.experimental.ZipMapDataset([Column(), Column()])
+    assert [*in_epoch(data, 1, True, regroups)] == [(k, k) for k in range(12)]
