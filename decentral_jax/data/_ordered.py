@@ -10,6 +10,7 @@ import jax
 import numpy as np
 
 from decentral_jax._core.checks import check_int
+from decentral_jax._core.nnx import is_optimizer
 from decentral_jax._core.numbers import PyTree
 from decentral_jax.data._loader import as_examples, permutation
 from decentral_jax.data._reads import note_ordered
@@ -98,8 +99,14 @@ def ordered_batches(
                 _check_begins(epoch, now)
             yield from rest_of_epoch(now)
 
-    start = _progress_of(opt_state, workers, count)
-    batches = rest_of_epoch(start) if epochs is None else rest_of_run(start, epochs)
+    def from_present_state() -> Iterator[tuple[PyTree, PyTree]]:
+        # A restore may come between this call and the first batch.
+        can_change = _is_function(opt_state) or is_optimizer(opt_state)
+        now = _progress_of(opt_state, workers, count) if can_change else start
+        yield from rest_of_epoch(now) if epochs is None else rest_of_run(now, epochs)
+
+    start = _progress_of(opt_state, workers, count)  # A bad state is an error here.
+    batches = from_present_state()
     itself = weakref.ref(batches)  # A cycle of references would keep the state alive.
     return batches
 
@@ -112,9 +119,13 @@ class _Progress(NamedTuple):
     orders: np.ndarray  # shape=[workers of this process, microbatches]
 
 
+def _is_function(x: object) -> bool:
+    return isinstance(x, FunctionType | MethodType | functools.partial)
+
+
 def _progress_of(opt_state: Any, workers: Workers, count: int) -> _Progress:
     """Reads the present state, which must order `count` microbatches."""
-    if isinstance(opt_state, FunctionType | MethodType | functools.partial):
+    if _is_function(opt_state):
         opt_state = opt_state()
     state = ordering_state(getattr(opt_state, "opt_state", opt_state))
     if state.order.shape != (*workers.shape, count):

@@ -47,6 +47,8 @@ class OrderingState(NamedTuple):
     # `dj.random_reshuffling`, this field is `()`.
     balance: PyTree
 
+    schedules = ("epoch",)  # Other workers begin the same epoch again.
+
     def next_examples(self, batch_size: int) -> jax.Array:
         """Returns a vector with the indices of the next `batch_size` examples."""
         if jnp.ndim(self.position):

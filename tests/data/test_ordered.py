@@ -1,5 +1,6 @@
 """`dj.data.ordered_batches` reads fixed microbatches in the optimizer's order."""
 
+import dataclasses
 import itertools
 
 import jax.numpy as jnp
@@ -7,6 +8,7 @@ import numpy as np
 import pytest
 
 import decentral_jax as dj
+from decentral_jax.checkpoints import Checkpoints
 from tests.reference import ordering
 
 VECTORS = np.random.default_rng(0).standard_normal((75, 5), "float32")
@@ -141,3 +143,39 @@ def test_an_invalid_option(name, value):
     run = Training()
     with pytest.raises(ValueError, match=f"{name} must be"):
         dj.data.ordered_batches(VECTORS, run.workers, 6, run.state, **{name: value})
+
+
+def test_batches_that_were_made_before_a_restore_go_on_after_it():
+    whole, interrupted, resumed = Training(), Training(), Training()
+    expected = whole.read(whole.batches(epochs=3))
+    interrupted.read(itertools.islice(interrupted.batches(epochs=3), 4))
+    batches = resumed.batches(epochs=3)
+    resumed.state = interrupted.state
+    assert resumed.read(batches) == expected[4:]
+
+
+@pytest.mark.slow
+def test_other_workers_go_on_in_the_same_epoch(tmp_path):
+    training = Training()
+    training.read(training.batches(epochs=2))
+    with Checkpoints(tmp_path, training.workers) as checkpoints:
+        checkpoints.save(6, training.workers.replicate(VECTORS[0]), training.state)
+    two, tx = dj.Workers(2), dj.d_grab(6, 2)
+    with Checkpoints(tmp_path, two) as checkpoints:
+        start = two.replicate((VECTORS[0], tx.init(VECTORS[0])))
+        state = checkpoints.restore(*start, init=tx.init).opt_state
+    batches = dj.data.ordered_batches(np.arange(75), two, 12, lambda: state, epochs=3)
+    assert len([*batches]) == 3
+
+
+def test_prefetch_passes_on_an_exception_that_cannot_be_changed():
+    @dataclasses.dataclass(frozen=True)
+    class Damaged(Exception):
+        file: str
+
+    def read():
+        raise Damaged("b")
+        yield
+
+    with pytest.raises(Damaged):
+        next(dj.data.prefetch(read(), dj.Workers(2)))
