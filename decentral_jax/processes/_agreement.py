@@ -13,7 +13,7 @@ from typing import Any
 import jax
 
 from decentral_jax._core import jax_private
-from decentral_jax._core.checks import check_interval
+from decentral_jax._core.checks import check_interval, warn_once
 from decentral_jax._core.version import __version__
 from decentral_jax._core.wording import counted, printable
 from decentral_jax.processes import _reach, _watch
@@ -52,6 +52,14 @@ def join_launched_job() -> None:
     if _unconnected_processes() and not jax_private.has_started():
         initialize()
     check_initialized()
+    # The tasks of a step may also be separate runs, so they are not connected unasked.
+    tasks = os.environ.get("SLURM_STEP_NUM_TASKS", "1")
+    if tasks != "1" and not jax.distributed.is_initialized():
+        warn_once(
+            f"this is one of {tasks} tasks of srun, but its workers train alone: call "
+            "dj.initialize() at the top of the program, or pass "
+            "devices=jax.local_devices() to dj.Workers."
+        )
 
 
 def initialize(timeout: float | None = None, **options: Any) -> None:

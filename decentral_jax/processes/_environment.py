@@ -105,7 +105,11 @@ def found_options(options: dict[str, Any]) -> dict[str, Any]:
     needed = _BY_HAND if OPEN_MPI in os.environ else names
     # The only process of a job has nobody to find.
     if found["num_processes"] != 1 and None in [found[name] for name in needed]:
+        has_address = found["coordinator_address"] is not None
         found = _detected(found, options)
+        # SLURM suggests an address even for one task, and the same to all programs.
+        if found["num_processes"] == 1 and not has_address:
+            found["coordinator_address"] = None
     if options.get("local_device_ids") is None:
         found["local_device_ids"] = _own_gpus(found["local_device_ids"])
     # A job of one process needs no coordinator.
@@ -152,7 +156,16 @@ def _detected(found: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
     if method == "deactivate":
         return found
     wait: Any = options.get("initialization_timeout", round(patience()))
-    return dict(zip(found, detect_cluster(*found.values(), method, wait), strict=True))
+    try:
+        detected = detect_cluster(*found.values(), method, wait)
+    except RuntimeError as error:  # With Open MPI 5, JAX needs the package mpi4py.
+        error.args = (
+            f"JAX cannot find the other processes of this job: set {COORDINATOR} to "
+            "the host of process 0 and a free port, such as node0:7000. JAX says: "
+            f"{error}",
+        )
+        raise
+    return dict(zip(found, detected, strict=True))
 
 
 def _own_gpus(suggested: list[Any] | None) -> list[Any] | None:

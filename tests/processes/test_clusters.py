@@ -69,3 +69,27 @@ def test_each_process_of_a_cluster_uses_its_own_gpus(name, monkeypatch):
     assert _environment.found_options(given)["local_device_ids"] == expected
     chosen = _environment.found_options({**given, "local_device_ids": [7]})
     assert chosen["local_device_ids"] == [7]
+
+
+def test_a_single_task_of_slurm_needs_no_coordinator(monkeypatch):
+    for variable, value in (SLURM | {"SLURM_NTASKS": "1", "SLURM_PROCID": "0"}).items():
+        monkeypatch.setenv(variable, value)
+    assert _environment.found_options({}) == {}
+    assert _environment.found_options({"coordinator_address": "localhost:1234"})
+
+
+def test_a_failed_detection_names_the_variable_to_set(monkeypatch):
+    def detect(*_):
+        raise RuntimeError("Open MPI 5 or newer requires mpi4py")
+
+    monkeypatch.setattr(_environment, "detect_cluster", detect)
+    with pytest.raises(RuntimeError, match=r"set JAX_COORDINATOR_ADDRESS .* mpi4py"):
+        _environment.found_options({})
+
+
+def test_tasks_of_srun_say_that_they_train_alone(monkeypatch, caplog):
+    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
+    dj.Workers(8, devices=jax.local_devices())
+    assert not caplog.text
+    dj.Workers(8)
+    assert "one of 2 tasks of srun" in caplog.text
