@@ -31,7 +31,7 @@ def fastest_mixing(topology: Topology, *, min_eigenvalue: float = -1.0) -> Topol
 
     By default, :math:`\lambda_n` can be near -1. `dj.mix` still converges then, but
     training can need a very small learning rate, and `dj.d2` requires
-    :math:`\lambda_n > -1/3`. For training, consider a larger `min_eigenvalue`;
+    :math:`\lambda_n \ge -1/3`. For training, consider a larger `min_eigenvalue`;
     :doc:`/reference/topologies` gives the limits.
 
     See Xiao & Boyd, "Fast Linear Iterations for Distributed Averaging", Systems &

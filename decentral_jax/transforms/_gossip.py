@@ -166,7 +166,8 @@ def exact_diffusion(
        c \leftarrow c + \tfrac1K (W - I)\, y.
 
     Place this transformation last in a chain. `topology` must be static, connected,
-    symmetric, and stable (`topology.is_stable`), with all eigenvalues above -1/3. With
+    symmetric, and stable (`topology.is_stable`), with all eigenvalues above -1/3. For
+    "adapt_then_combine", they may also equal that, as those of an even ring do. With
     None, or a complete graph with equal weights, an all-reduce averages over all
     workers, as in `dj.scaffold`. `wire_dtype` is the dtype to which messages are
     rounded (see `dj.mix`); with an all-reduce, it requires equal initial parameters.
@@ -193,7 +194,7 @@ def exact_diffusion(
       >>> topology = dj.topology.ring(8).lazy(0.75)
       >>> tx = optax.chain(optax.sgd(0.1), dj.exact_diffusion(topology))
     """
-    averages = topology is None or _averages_exactly(topology)
+    averages = topology is None or _averages_exactly(topology, order)
     period = check_period(period)
     check_choice("order", order, get_args(Order))
     check_wire_dtype(wire_dtype)
@@ -273,11 +274,14 @@ def exact_diffusion(
     )
 
 
-def _averages_exactly(topology: Topology) -> bool:
+def _averages_exactly(topology: Topology, order: Order) -> bool:
     """Checks a topology for `exact_diffusion`, and returns whether it averages."""
     check_topology(topology, symmetric=True, static=True)
     lowest = float(np.real(topology.eigenvalues).min())
-    if lowest <= -1 / 3 + 1e-9:
+    # An even ring with equal weights has -1/3. There, any curvature makes D2 stable,
+    # and the other order unstable.
+    margin = -1e-9 if order == "adapt_then_combine" else 1e-9
+    if lowest < -1 / 3 + margin:
         kappa = 1 / (1 - lowest)  # raises the smallest eigenvalue to 0
         raise ValueError(
             "topology must have a smallest eigenvalue above -1/3 (D2 diverges "

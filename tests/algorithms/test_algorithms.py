@@ -308,7 +308,7 @@ def test_a_state_that_was_replicated_twice_is_refused(optimizer, standard_promot
         workers.spmd(step)(params, state)
 
 
-@pytest.mark.parametrize("lowest", [-1 / 3, -0.9, -1.0])
+@pytest.mark.parametrize("lowest", [-0.334, -0.9, -1.0])
 def test_d2_names_weights_that_it_accepts(lowest):
     own = (1 + lowest) / 2
     topology = dj.topology.Topology(np.array([[own, 1 - own], [1 - own, own]]))
@@ -316,3 +316,22 @@ def test_d2_names_weights_that_it_accepts(lowest):
         dj.d2(0.1, topology)
     kappa = str(error.value).rpartition("lazy(")[2].removesuffix(").")
     dj.d2(0.1, topology.lazy(float(kappa)))
+
+
+@pytest.mark.parametrize("n", [8, 12, 24])
+def test_d2_converges_on_an_even_ring(n, standard_promotion):
+    ring = dj.topology.ring(n)
+    tx = dj.d2(0.2, ring)
+    targets = np.random.default_rng(0).standard_normal((n, 3), np.float32)
+
+    def train(target):
+        def step(carry, _):
+            updates, state = tx.update(carry[0] - target, carry[1], carry[0])
+            return (carry[0] + updates, state), None
+
+        return dj.scan(step, (0 * target, tx.init(0 * target)), None, length=600)[0][0]
+
+    models = jax.vmap(train, axis_name="workers")(targets)
+    np.testing.assert_allclose(models, [targets.mean(0)] * n, atol=1e-4)
+    with pytest.raises(ValueError, match="lazy"):  # This order would diverge.
+        dj.exact_diffusion(ring, order="combine_then_adapt")
