@@ -26,8 +26,9 @@ def mesh_axes(
     """Says what the other axes of your `jax.shard_map` mean, beside those of workers.
 
     Use it inside the map, as a decorator below `jax.shard_map` or in a `with`
-    statement. Norms, agreements, checks for NaN, and orders of examples then span the
-    `model` axes, and no others. See :doc:`/compose`.
+    statement. This library's norms, agreements, checks for NaN, and orders of examples
+    then span the `model` axes, and no others. Those of optax do not, so clip with
+    `dj.clip_by_global_norm`. See :doc:`/compose`.
 
     Args:
       model: The axes whose devices hold parts of one worker's model.

@@ -17,6 +17,7 @@ from decentral_jax.transforms import (
     _apam,
     _asynchronous,
     _averaging,
+    _clipping,
     _compressed_gossip,
     _d_grab,
     _def,
@@ -58,6 +59,7 @@ from decentral_jax.transforms._agreement import *
 from decentral_jax.transforms._apam import *
 from decentral_jax.transforms._asynchronous import *
 from decentral_jax.transforms._averaging import *
+from decentral_jax.transforms._clipping import *
 from decentral_jax.transforms._compressed_gossip import *
 from decentral_jax.transforms._d_grab import *
 from decentral_jax.transforms._def import *
@@ -100,6 +102,7 @@ __all__ += _agreement.__all__
 __all__ += _apam.__all__
 __all__ += _asynchronous.__all__
 __all__ += _averaging.__all__
+__all__ += _clipping.__all__
 __all__ += _compressed_gossip.__all__
 __all__ += _d_grab.__all__
 __all__ += _def.__all__

@@ -4,6 +4,7 @@
 and receives, with one `psum` per tick; `dj.engine` runs the same by the clock.
 """
 
+import functools
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -37,6 +38,7 @@ from decentral_jax.evaluation import evaluated
 from decentral_jax.traces import Trace
 from decentral_jax.transforms._asynchronous import wanted
 from decentral_jax.transforms._checked import checked
+from decentral_jax.transforms._joint_norms import warn_of_split_norms
 from decentral_jax.transforms._local_optimizer import (
     Optimizer,
     check_base,
@@ -278,7 +280,9 @@ def asynchronous(
     base, plan = optax.with_extra_args_support(optimizer), _Plan(trace)
 
     def step_until_end(gradient, state, master, *, trace_is_over, **extra_args):
-        step, new = base.update(gradient, state, master, **extra_args)
+        update = functools.partial(base.update, **extra_args)
+        warn_of_split_norms(update, gradient, state, master)
+        step, new = update(gradient, state, master)
         return step, optax.tree.where(trace_is_over, state, new)
 
     inner = on_leaves(base._replace(update=step_until_end))

@@ -4,14 +4,17 @@ The devices of one worker hold different parts of the arrays, so such a norm dif
 between them. Their copies of a shared array would diverge.
 """
 
+import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
+from decentral_jax._core.checks import warn_once
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._exchange.inner import splitting_axes
+from decentral_jax._exchange.inner import splitting_axes, summing_over
+from decentral_jax._exchange.model_axes import model_axes, named_model_axes
 from decentral_jax._programs.interpreter import Interpreter, Rule
 
 # Primitives that combine the entries of an array.
@@ -53,7 +56,7 @@ class _Origins(Interpreter[_Origin]):
 
     def operation(self, eqn: Any) -> Rule:
         name, results = eqn.primitive.name, eqn.outvars
-        if name == "psum" and set(splitting_axes()) <= set(eqn.params["axes"]):
+        if name.startswith("psum") and set(splitting_axes()) <= set(eqn.params["axes"]):
             # A sum over all devices of the worker is equal on them.
             return lambda values, _: [self.unknown] * len(results)
 
@@ -101,3 +104,22 @@ def has_joint_norm(
     results, _ = _Origins()(program, given)
     new = results[: len(jax.tree.leaves(shapes[0]))]
     return any(x.is_joint for x in new)
+
+
+def warn_of_split_norms(
+    update: Callable[[PyTree, PyTree, PyTree], tuple[PyTree, PyTree]],
+    updates: PyTree,
+    state: PyTree,
+    params: PyTree,
+) -> None:
+    """Warns if an optimizer takes a joint norm of what `dj.mesh_axes` calls parts."""
+    if not (named_model_axes() and (axes := model_axes(updates))):
+        return
+    # If the optimizer fails, its real call will say so.
+    with contextlib.suppress(Exception), summing_over(axes):
+        if has_joint_norm(update, updates, state, params):
+            warn_once(
+                "the optimizer computes one norm of several arrays, but each device "
+                f"along {sorted(axes)} sees only its parts of them: replace "
+                "optax.clip_by_global_norm with dj.clip_by_global_norm."
+            )

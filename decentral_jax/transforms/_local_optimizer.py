@@ -21,10 +21,12 @@ from decentral_jax._core.numbers import (
     value_equal_on_all_workers,
 )
 from decentral_jax._exchange.axis import AxisName
+from decentral_jax._programs.jaxprs import opened
 from decentral_jax.mixing import average
 from decentral_jax.topology import Topology, TopologySchedule
 from decentral_jax.transforms._checked import states_in
 from decentral_jax.transforms._guards import WAS_FINITE, as_guard_sees
+from decentral_jax.transforms._joint_norms import warn_of_split_norms
 from decentral_jax.transforms._master_weights import warn_of_master_weights
 from decentral_jax.transforms._stacks import Elementwise
 
@@ -102,7 +104,9 @@ def local_optimizer(
             extra_args["obj_fn"] = with_gradients(extra_args["obj_fn"], average_all)
         if alike is not None and callable(extra_args.get("grad_fn")):
             extra_args["grad_fn"] = _averaged(extra_args["grad_fn"], alike)
-        update = functools.partial(inner.update, updates, state, params, **extra_args)
+        with_extras = functools.partial(inner.update, **extra_args)
+        warn_of_split_norms(with_extras, updates, state, params)
+        update = functools.partial(with_extras, updates, state, params)
         value = extra_args.get("value")
         equal = alike is not None and isinstance(value, jax.Array)
         if equal and _reads_value(update, value):
@@ -265,6 +269,6 @@ def _is_schedule(function: Callable) -> bool:
 
 def _reads_value(update: Callable, value: Any) -> bool:
     """Returns whether the result of an update depends on its argument `value`."""
-    program = jax.make_jaxpr(lambda value: update(value=value))(value).jaxpr
+    program, _ = opened(jax.make_jaxpr(lambda value: update(value=value))(value))
     read = [x for equation in program.eqns for x in equation.invars]
     return any(program.invars[0] is x for x in [*read, *program.outvars])
