@@ -43,7 +43,8 @@ def worker_index(axis_name: AxisName = "workers") -> jax.Array:
 
     Args:
       axis_name: Name of the JAX axis that runs over the workers, or a tuple of names
-        with the outermost axis first.
+        with the outermost axis first. In `Workers.spmd`, the default stands for all
+        workers, whatever their axes are called.
 
     Raises:
       ValueError: May be raised if `axis_name` names several axes. To avoid this error,
@@ -55,7 +56,7 @@ def worker_index(axis_name: AxisName = "workers") -> jax.Array:
       >>> import decentral_jax as dj, jax
       >>> own_key = lambda key: jax.random.fold_in(key, dj.worker_index())
     """
-    return WorkerAxis.bind(axis_name).index
+    return WorkerAxis.bind_or_all(axis_name).index
 
 
 @keeps_splits
@@ -148,7 +149,8 @@ def average(
 
     Args:
       tree: This worker's pytree of arrays, such as gradients or metrics.
-      axis_name: Name of the worker axis.
+      axis_name: Name of the worker axis. In `Workers.spmd`, the default stands for all
+        workers, whatever their axes are called.
       wire_dtype: Dtype to which wider floats, integers, and booleans are rounded for
         sending, such as "bfloat16". Complex arrays are not rounded. The mean is then
         computed in at least float32. With None, the devices may add half-precision
@@ -169,7 +171,7 @@ def average(
     check_arrays("tree", tree)
     tree = jax.tree.map(_as_inexact, tree)
     check_dtypes("tree", tree, jnp.inexact)
-    axis = WorkerAxis.bind(axis_name)
+    axis = WorkerAxis.bind_or_all(axis_name)
     if wire_dtype is None:
         return axis.mean(tree)
     tree = jax.tree.map(jnp.asarray, tree)

@@ -118,3 +118,69 @@ def skip_shutdown() -> None:
     backends = _find("_src.xla_bridge", "_backends") or {}
     for kept in (*objects, *backends.values()):
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(kept))
+
+
+@contextlib.contextmanager
+def auto_axes_without_manual_ones() -> Iterator[None]:
+    """Lets `jax.sharding.auto_axes` work inside a `shard_map` over some of the axes.
+
+    By default, it takes all axes of the mesh, and then refuses the mapped ones.
+    `nnx.Embed` calls it so for `out_sharding`. Calls that JAX accepts stay the same.
+    """
+    original = jax.sharding.auto_axes
+
+    def auto_axes(f: Any = None, /, *, axes: Any = None, **options: Any) -> Any:
+        if f is None:
+            return functools.partial(auto_axes, axes=axes, **options)
+
+        @functools.wraps(f)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            mesh, chosen = jax.sharding.get_abstract_mesh(), axes
+            if axes is None and mesh.manual_axes:
+                chosen = tuple(x for x in mesh.axis_names if x not in mesh.manual_axes)
+            return original(f, axes=chosen, **options)(*args, **kwargs)
+
+        return call
+
+    jax.sharding.auto_axes = auto_axes
+    try:
+        yield
+    finally:
+        jax.sharding.auto_axes = original
+
+
+@functools.cache
+def let_checkify_enter(function_name: str) -> None:
+    """Makes checkify look inside the `custom_vmap` functions of one name.
+
+    It has no rule for them. This one runs such a function without its own rule of
+    batching. If JAX has a rule by now, or lacks a name, nothing changes.
+    """
+    names = "error_checks", "checkify_jaxpr", "default_checkify_rule"
+    rules, inside, default = found = [_find("_src.checkify", x) for x in names]
+    primitive = _find("_src.custom_batching", "custom_vmap_p")
+    if None in (*found, primitive):
+        return
+
+    def rule(*args: Any, **params: Any) -> Any:
+        program = params["call"]
+        if getattr(program, "jaxpr", program).debug_info.func_name != function_name:
+            return default(primitive, *args, **params)
+        first = len(args) - len(program.in_avals)
+        *context, error, enabled = args[:first]  # JAX 0.10 has no context.
+        return inside(*context, program, enabled, error, *args[first:])
+
+    rules.setdefault(primitive, rule)
+
+
+def without_own_references(program: Any) -> Any:
+    """Returns a closed jaxpr in which arrays replace those of its `jax.new_ref`."""
+    effect = _find("_src.core", "internal_mutable_array_effect")
+    discharge = _find("_src.interpreters.pxla", "_discharge_internal_refs")
+    return discharge(program) if discharge and effect in program.effects else program
+
+
+def is_looking_for_nans() -> bool:
+    """Returns whether JAX may be running a step again, to find the line of a NaN."""
+    flags = "jax_debug_nans", "jax_debug_infs"
+    return any(getattr(jax.config, x) for x in flags) and not inside_jit()

@@ -158,3 +158,10 @@ def static_fields(node: Any, children: Sequence[str]) -> dict[str, Any] | None:
         for name, value in sorted(vars(node).items())
         if name not in (*children, *modes) and not name.startswith("_pytree")
     }
+
+
+def take_cache_of_partial() -> None:
+    """Takes what `nnx.cached_partial` offers to a call; it raises if nobody does."""
+    if (nnx := sys.modules.get("flax.nnx")) is not None:
+        with nnx.update_context("decentral_jax"):
+            pass

@@ -40,6 +40,10 @@ Tree = TypeVar("Tree")
 # Suffixes of the two axes that stand for a folded worker axis.
 DEVICES, VIRTUAL = ".devices", ".virtual"
 
+# The axes of the `dj.Workers` whose step is traced, if they have other names than
+# "workers". JAX keeps a trace for each value.
+ALL_WORKERS = jax.make_user_context(None)
+
 NO_WORKERS = (
     ", and no other name is: this code does not run once per worker. Under jax.jit or "
     "nnx.jit alone, it is one program, even on a mesh with an axis of that name. To "
@@ -71,6 +75,16 @@ class BoundAxis:
         if axis.size > 1:
             warn_inside_multi_steps()
         return axis
+
+    @classmethod
+    def bind_or_all(cls, axis_name: AxisName) -> Self:
+        """Returns the axis. An unbound "workers" stands for all of `dj.Workers`."""
+        try:
+            return cls.bind(axis_name)
+        except ValueError:
+            if axis_name != "workers" or ALL_WORKERS.value is None:
+                raise
+        return cls.bind(ALL_WORKERS.value)
 
     @classmethod
     def _look_up(cls, axis_name: AxisName) -> Self:

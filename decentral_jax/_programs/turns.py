@@ -14,6 +14,7 @@ import jax.core
 import jax.numpy as jnp
 from jax import lax
 
+from decentral_jax._core.jax_private import let_checkify_enter
 from decentral_jax._core.varying import declared_equal, varying_along, varying_axes
 from decentral_jax._programs.cpu_loops import for_cpu_loops
 from decentral_jax._programs.jaxprs import opened
@@ -31,10 +32,12 @@ class _Level(NamedTuple):
 
 def run_in_turns(program: Any, args: Sequence[Any], active: jax.Array | None) -> Arrays:
     """Returns the results of a closed jaxpr, or zeros where `active` is False."""
+    # What the program reads through closures may differ between workers, too. JAX keeps
+    # the functions below in its programs, so they must not hold these tracers.
+    count, inputs = len(program.consts), [*program.consts, *args]
+    program = program.replace(consts=[None] * count)
 
-    # What the program reads through closures may differ between workers, too.
     def run(program: Any, inputs: Arrays) -> Arrays:
-        count = len(inputs) - len(args)
         return jax.core.eval_jaxpr(opened(program)[0], inputs[:count], *inputs[count:])
 
     # JAX keeps the trace of this function for all levels.
@@ -44,19 +47,20 @@ def run_in_turns(program: Any, args: Sequence[Any], active: jax.Array | None) ->
 
     def under(levels: tuple[_Level, ...]) -> Callable[..., Arrays]:
         @jax.custom_batching.custom_vmap
-        def in_turns(active, inputs):
+        def workers_in_turns(active, inputs):
             if not levels and active is None:
                 return run(program, inputs)
             return _loop(turn, program.out_avals, levels, active, inputs)
 
-        @in_turns.def_vmap
+        @workers_in_turns.def_vmap
         def with_further_level(size, is_mapped, active, inputs):
             results = under((_Level(size, *is_mapped), *levels))(active, inputs)
             return results, [True] * len(results)
 
-        return in_turns
+        return workers_in_turns
 
-    return _without_derivative(under(()), active, [*program.consts, *args])
+    let_checkify_enter("workers_in_turns")
+    return _without_derivative(under(()), active, inputs)
 
 
 @functools.partial(jax.custom_jvp, nondiff_argnums=(0,))

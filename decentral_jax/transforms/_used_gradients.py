@@ -1,6 +1,7 @@
 """Whose gradients a simulation of slow workers uses in its next step."""
 
-from collections.abc import Callable
+import collections
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -20,7 +21,8 @@ def uses_gradient(algorithm: optax.GradientTransformation, opt_state: Any) -> ja
     """Returns whether the next update of a simulation uses this worker's gradient.
 
     Call it inside the step, and pass it to `dj.in_turns` as `active`, so that the other
-    workers compute nothing. It sends no message.
+    workers compute nothing. It sends no message. If an earlier part of the chain
+    remembers the gradients, as a momentum does, the answer is always True.
 
     Args:
       algorithm: The result of `dj.apam`, `dj.asynchronous`, `dj.mll_sgd`, or
@@ -46,13 +48,36 @@ def uses_gradient(algorithm: optax.GradientTransformation, opt_state: Any) -> ja
             "pass only that part. Other algorithms use every gradient."
         )
     kind, rule = getattr(algorithm.update, _RULE)
-    found = states_in(values(getattr(opt_state, "opt_state", opt_state)), kind)
+    state = values(getattr(opt_state, "opt_state", opt_state))
+    found = states_in(state, kind)
     if len(found) != 1:
         raise ValueError(
             f"opt_state must hold exactly one {kind.__name__}, got {len(found)}: pass "
             "the state of the optimizer that has this algorithm."
         )
-    return jnp.asarray(rule(found[0]))
+    remembers = any(map(_remembers_gradients, _earlier_in_chains(state, kind)))
+    return jnp.asarray(True if remembers else rule(found[0]))
+
+
+def _earlier_in_chains(state: Any, kind: type) -> Iterator[Any]:
+    """Yields the states that come before the one of a type, in the chains around it."""
+    if isinstance(state, kind):
+        return
+    is_chain = type(state) in (tuple, collections.OrderedDict)
+    for child in jax.tree.leaves(state, is_leaf=lambda x: x is not state):
+        if states_in(child, kind):
+            yield from _earlier_in_chains(child, kind)
+            return
+        if is_chain:
+            yield child
+
+
+def _remembers_gradients(state: Any) -> bool:
+    """Returns whether a state has real numbers, apart from injected hyperparameters."""
+    if hasattr(state, "hyperparams"):
+        state = state.inner_state
+    dtypes = map(jnp.result_type, jax.tree.leaves(state))
+    return any(jnp.issubdtype(dtype, jnp.inexact) for dtype in dtypes)
 
 
 def with_gradient_rule(

@@ -19,6 +19,8 @@ from decentral_jax._core.wording import counted
 from decentral_jax.workers._copies import parts_of
 from decentral_jax.workers._layout import Layout
 
+Donated = tuple[int | str, ...]  # arguments, by their positions or names
+
 
 @dataclasses.dataclass(frozen=True)
 class Arguments:
@@ -39,25 +41,8 @@ class Arguments:
         """Checks the names that `dj.Workers.spmd` receives, by its arguments."""
         given = [_names(argument, value) for argument, value in names.items()]
         every = [name for names in given for name in names]
-        if not every:
-            return cls(fn, layout, *given)
         options = f"{', '.join(list(names)[:-1])}, and {list(names)[-1]}"
-        try:
-            parameters = inspect.signature(fn).parameters
-        except ValueError:
-            raise ValueError(
-                f"{options} need a function with named parameters, got {fn!r}: wrap it "
-                "in a def."
-            ) from None
-        variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-        known = [name for name, p in parameters.items() if p.kind not in variadic]
-        for name in every:
-            if name not in known:
-                raise ValueError(
-                    f"{options} must name parameters of "
-                    f"{getattr(fn, '__name__', 'fn')}, got {name!r}: pass names from "
-                    f"{known}."
-                )
+        _check_parameters(fn, options, every)
         if twice := sorted({name for name in every if every.count(name) > 1}):
             raise ValueError(f"{options} name {twice} twice: name each parameter once.")
         return cls(fn, layout, *given)
@@ -90,7 +75,7 @@ class Arguments:
         """
         is_local = self.layout.sharding.is_fully_addressable
         if not is_local:
-            args, kwargs = self._joined_with_other_processes(args, kwargs)
+            args, kwargs = self.joined_with_other_processes(args, kwargs)
         if not self.batch:
             return self.layout.moved((args, kwargs))
 
@@ -113,14 +98,17 @@ class Arguments:
                 given.arguments[name] = jax.tree.map(place, given.arguments[name])
         return self.layout.moved((given.args, given.kwargs))
 
-    def _joined_with_other_processes(
+    def joined_with_other_processes(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> tuple[tuple[Any, ...], Mapping[str, Any]]:
         """Makes global arrays of those that have the rows of this process's workers."""
         layout = self.layout
 
         def has_local_rows(x):
-            if not isinstance(x, np.ndarray):
+            is_concrete = isinstance(x, jax.Array) and not isinstance(x, Tracer)
+            if not (
+                isinstance(x, np.ndarray) or (is_concrete and x.is_fully_addressable)
+            ):
                 return False
             leading = x.shape[: len(layout.shape)]
             return leading != layout.shape and leading == layout.local.shape
@@ -177,10 +165,11 @@ class Arguments:
 
     def call(self, static: Mapping[str, Any], own: PyTree, shared: PyTree) -> Any:
         """Calls the function with the arguments that `separate` has returned."""
-        if self._is_plain:
-            return self.fn(*own[0], **own[1])
-        bound = inspect.BoundArguments(self._signature, own | shared | static)  # pyright: ignore
-        return self.fn(*bound.args, **bound.kwargs)
+        with self.layout.around_step():
+            if self._is_plain:
+                return self.fn(*own[0], **own[1])
+            bound = inspect.BoundArguments(self._signature, own | shared | static)  # pyright: ignore
+            return self.fn(*bound.args, **bound.kwargs)
 
     @staticmethod
     def key(static: Mapping[str, Any]) -> tuple[Any, ...]:
@@ -212,16 +201,32 @@ class Arguments:
         others = [p for p in parameters if p.name not in self.static]
         return inspect.Signature(others).bind(*args, **kwargs).arguments
 
-    def names_at(self, positions: Sequence[int]) -> set[str]:
-        """Returns the names that `all_named` gives the arguments at some positions."""
+    def donated(
+        self, numbers: int | Sequence[int], names: str | Sequence[str]
+    ) -> Donated:
+        """Checks what `dj.Workers.spmd` receives as `donate_argnums` and its names."""
+        numbers = (numbers,) if isinstance(numbers, int) else tuple(numbers)
+        if not (names := _names("donate_argnames", names)):
+            return numbers
+        _check_parameters(self.fn, "donate_argnames", names)
+        # Given both, `jax.jit` completes neither, but a call may use either.
+        numbered = _numbered_parameters(self.fn)
+        numbers += tuple(numbered.index(x) for x in names if x in numbered)
+        names += tuple(numbered[i] for i in numbers if i < len(numbered))
+        return *sorted({*numbers}), *sorted({*names})
+
+    def names_at(self, donated: Donated) -> set[str]:
+        """Returns the names that `all_named` gives the donated arguments."""
         try:
             parameters = self._signature.parameters.values()
         except (TypeError, ValueError):
-            return {"arguments"} if positions else set()
+            return {"arguments"} if donated else set()
         by_name = inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.VAR_KEYWORD
         names = [p.name for p in parameters if p.kind not in by_name]
+        positions = [x for x in donated if not isinstance(x, str)]
         # All positions after the last name belong to it, as in `*args`.
-        return {names[min(i, len(names) - 1)] for i in positions if names}
+        found = {names[min(i, len(names) - 1)] for i in positions if names}
+        return found | {x for x in donated if isinstance(x, str)}
 
     def check(self, own: PyTree, shared: PyTree) -> None:
         """Checks that all arguments are arrays, and own ones have the worker axes."""
@@ -266,6 +271,53 @@ def _names(name: str, value: str | Sequence[str]) -> tuple[str, ...]:
             raise TypeError(
                 f"{name} must hold names of parameters, got {each!r}: pass strings."
             )
+    return names
+
+
+def _parameters(fn: Callable[..., Any], options: str) -> list[inspect.Parameter]:
+    """Returns the parameters of a function, but for `*args` and `**kwargs`."""
+    try:
+        parameters = inspect.signature(fn).parameters.values()
+    except ValueError:
+        raise ValueError(
+            f"{options} need a function with named parameters, got {fn!r}: wrap it in "
+            "a def."
+        ) from None
+    return [p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+
+
+def _check_parameters(
+    fn: Callable[..., Any], options: str, names: Sequence[str]
+) -> None:
+    known = [p.name for p in _parameters(fn, options)] if names else []
+    for name in names:
+        if name not in known:
+            raise ValueError(
+                f"{options} must name parameters of {getattr(fn, '__name__', 'fn')}, "
+                f"got {name!r}: pass names from {known}."
+            )
+
+
+def _numbered_parameters(fn: Callable[..., Any]) -> list[str]:
+    """Returns the names of the parameters that have a position."""
+    parameters = _parameters(fn, "static_argnums and donate_argnames")
+    return [p.name for p in parameters if p.kind != p.KEYWORD_ONLY]
+
+
+def static_names(
+    fn: Callable[..., Any], numbers: int | Sequence[int], names: str | Sequence[str]
+) -> tuple[str, ...]:
+    """Returns the names of the static parameters, also of those given by number."""
+    names = _names("static_argnames", names)
+    for number in (numbers,) if isinstance(numbers, int) else numbers:
+        numbered = _numbered_parameters(fn)
+        if not (isinstance(number, int) and -len(numbered) <= number < len(numbered)):
+            raise ValueError(
+                f"static_argnums must be positions among the parameters {numbered}, "
+                f"got {number!r}: pass such a position, or give the parameter a name."
+            )
+        if numbered[number] not in names:
+            names += (numbered[number],)
     return names
 
 

@@ -32,8 +32,11 @@ def for_every_step(mesh: Mesh, has_inner_axes: bool) -> dict[str, Any]:
     if mesh.devices.flat[0].platform != "gpu":
         return known(MANY_MESSAGES, mesh)
     flags = os.environ.get("XLA_FLAGS", "")
-    # An option replaces the flag of its name, so it repeats the user's passes.
+    # An option replaces the flag of its name, so it repeats the passes that the user
+    # has disabled there, or through JAX.
     passes = re.findall(rf"--{DISABLED_PASSES}=[\"']?([^\s\"']+)", flags)
+    if not jax.config.values.get("jax_compiler_enable_remat_pass", True):
+        passes.append("rematerialization")
     disabled = {DISABLED_PASSES: ",".join([*passes, SECOND_STREAM])}
     one_stream = known({"gpu": disabled}, mesh)
     # With many messages, XLA could gather all layers of a split model at once.

@@ -272,7 +272,7 @@ def gathered(tree: PyTree) -> PyTree:
             return np.zeros(np.shape(x), jnp.result_type(x))
         if is_remote(x):
             return multihost_utils.process_allgather(x, tiled=True)
-        return np.asarray(x)
+        return np.asarray(jax.device_get(x))
 
     types = [str(jax.typeof(x)) for x in jax.tree.leaves(tree) if is_remote(x)]
     if not types:

@@ -11,7 +11,11 @@ from typing import Any, ParamSpec, TypeVar
 import jax
 import jax.numpy as jnp
 
-from decentral_jax._core.jax_private import is_in_split_vmap
+from decentral_jax._core.jax_private import (
+    is_in_split_vmap,
+    is_looking_for_nans,
+    without_own_references,
+)
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._exchange.axis import DEVICES, VIRTUAL
 from decentral_jax._exchange.model_axes import named_model_axes
@@ -29,7 +33,10 @@ R = TypeVar("R")
 
 
 def in_turns(
-    fn: Callable[P, R], *, active: jax.typing.ArrayLike | None = None
+    fn: Callable[P, R],
+    *,
+    active: jax.typing.ArrayLike | None = None,
+    otherwise: PyTree = None,
 ) -> Callable[P, R]:
     """Lets the workers that share a device run a function one after another.
 
@@ -45,6 +52,9 @@ def in_turns(
       active: A Boolean scalar, such as that of `dj.uses_gradient`. If it is False, this
         worker computes nothing, and all its results are zeros. Its nnx objects stay as
         they are, except that their streams of random numbers advance.
+      otherwise: What an idle worker gets in place of zeros: a tree like the results, in
+        which None stands for the zeros of any part. Pass the old values of a state that
+        `fn` returns, as in `otherwise=(None, batch_stats)`.
 
     Raises:
       ValueError: From the returned function, if `fn` communicates between workers,
@@ -72,6 +82,9 @@ def in_turns(
         trace = jax.make_jaxpr(functools.partial(objects.call, fn), return_shape=True)
         program, (_, shapes) = trace(old)
         _check_axes(program)
+        if flag is None and is_looking_for_nans():  # A trace has lost the lines.
+            return fn(*args, **kwargs)
+        program = without_own_references(program)
 
         # The program returns the arrays of the objects, and then the results of `fn`.
         # Those that it leaves alone, such as parameters, are not copied.
@@ -87,9 +100,31 @@ def in_turns(
                 counting = with_results(without_callbacks(program), streams)
                 new.update(zip(streams, run_program(counting, old), strict=True))
         objects.update(new)
-        return jax.tree.structure(shapes).unflatten(outputs[len(changed) :])
+        results = jax.tree.structure(shapes).unflatten(outputs[len(changed) :])
+        return results if flag is None else _unless_idle(flag, results, otherwise)
 
     return wrapped
+
+
+def _unless_idle(active: jax.Array, results: R, otherwise: PyTree) -> R:
+    """Returns the results, or for an idle worker the arrays of `otherwise`."""
+
+    def chosen(idle: Any, result: Any) -> Any:
+        if idle is None:
+            return result
+        if jax.tree.structure(result) != jax.tree.structure(idle):
+            raise ValueError("an array stands for a part with several")
+        idle = idle if isinstance(idle, jax.Array) else jnp.asarray(idle, result.dtype)
+        return jnp.where(active, result, idle)
+
+    try:
+        return jax.tree.map(chosen, otherwise, results, is_leaf=lambda x: x is None)
+    except ValueError as error:
+        raise ValueError(
+            "otherwise must be a tree like the results of fn, "
+            f"{jax.tree.structure(results)}, got {jax.tree.structure(otherwise)}: "
+            "write None for each part that is to be zeros."
+        ) from error
 
 
 def _as_flag(active: Any) -> jax.Array:
@@ -133,9 +168,10 @@ class _Objects:
         leaves = jax.tree.leaves(arguments, self._is_object)
         self._objects = [*filter(self._is_object, leaves)]
         self._graph = None
+        self._settings: list[tuple[Any, str, Any]] = []  # that the call has changed
         self._parts: list[tuple[Any, Any]] = []  # variables and arrays, with paths
         if self._objects:
-            self._graph, state = self._nnx.split(self._objects)
+            self._graph, state = self._nnx.split(self._objects, graph=True)
             self._parts = list(self._nnx.to_flat_state(state))
         self.arrays, self._structure = jax.tree.flatten([x for _, x in self._parts])
         # For each array, the number of its part.
@@ -166,8 +202,12 @@ class _Objects:
         args, kwargs = jax.tree.map(
             lambda x: by_id.get(id(x), x), self._arguments, is_leaf=self._is_object
         )
+        nodes = [*zip(*map(self._nodes, (self._objects, copies)), strict=True)]
+        before = [dict(vars(copy)) for _, copy in nodes]
         result = fn(*args, **kwargs)
-        parts = dict(nnx.to_flat_state(nnx.state(copies)))
+        for (node, copy), attributes in zip(nodes, before, strict=True):
+            self._note_settings(node, copy, attributes)
+        parts = dict(nnx.to_flat_state(nnx.state(copies, graph=True)))
         new, structure = jax.tree.flatten([*parts.values()])
         if structure != self._structure or parts.keys() != dict(self._parts).keys():
             raise ValueError(
@@ -177,8 +217,22 @@ class _Objects:
             )
         return new, result
 
+    def _nodes(self, objects: list[Any]) -> list[Any]:
+        """Returns the modules and other nnx objects with attributes, at any depth."""
+        found = (x for _, x in self._nnx.iter_graph(objects, graph=True))
+        return [x for x in found if isinstance(x, self._nnx.Pytree)]
+
+    def _note_settings(self, node: Any, copy: Any, before: dict[str, Any]) -> None:
+        """Notes the settings that a call has changed in a copy, as `train` does."""
+        for name, value in vars(copy).items():
+            is_setting = isinstance(value, bool | int | float | str | None)
+            if is_setting and name in before and before[name] is not value:
+                self._settings.append((node, name, value))
+
     def update(self, new: dict[int, jax.Array]) -> None:
-        """Gives the caller's objects some new arrays, by their positions."""
+        """Gives the caller's objects new settings, and some new arrays by position."""
+        for node, name, value in self._settings:
+            setattr(node, name, value)
         if new:
             parts = self._parts_with([new.get(k, x) for k, x in enumerate(self.arrays)])
             changed = [parts[k] for k in sorted({self._owners[k] for k in new})]

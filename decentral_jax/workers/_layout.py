@@ -23,10 +23,11 @@ from jax.sharding import (
 )
 
 from decentral_jax._core.checks import check_axis_name, check_int
-from decentral_jax._core.jax_private import inside_jit
+from decentral_jax._core.jax_private import auto_axes_without_manual_ones, inside_jit
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.wording import counted
 from decentral_jax._exchange.axis import DEVICES, VIRTUAL, AxisName
+from decentral_jax._exchange.binding import ALL_WORKERS
 from decentral_jax._exchange.inner import (
     Specs,
     names_in,
@@ -235,6 +236,15 @@ class Layout:
         if inside_jit():
             return jax.sharding.use_abstract_mesh(self.mesh.abstract_mesh)
         return jax.set_mesh(self.mesh)
+
+    def around_step(self) -> contextlib.AbstractContextManager:
+        """Enters a context in which a step can use what it could without the maps."""
+        contexts = contextlib.ExitStack()
+        if tuple(self.sizes) != ("workers",):
+            contexts.enter_context(ALL_WORKERS(tuple(self.sizes)))
+        if self.is_explicit:
+            contexts.enter_context(auto_axes_without_manual_ones())
+        return contexts
 
     def moved(self, tree: PyTree) -> PyTree:
         """Moves arrays to the workers' mesh if a mesh is set: JAX then demands it."""

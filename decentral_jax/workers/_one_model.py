@@ -15,9 +15,24 @@ def one_model(opt_state: Any, params: Any, axis_name: AxisName) -> Any:
         return _one_train_state(opt_state, axis_name)
     if not is_optimizer(opt_state):
         return eval_params(opt_state, params, axis_name)
+    return _one_nnx_model(opt_state, params, axis_name, graph=None)
+
+
+def one_state(optimizer: Any, state: Any, graph: Any, axis_name: AxisName) -> Any:
+    """Returns the state of the model to evaluate, from the parts of `nnx.split`."""
     from flax import nnx
 
-    model, trained = params, nnx.state(params, opt_state.wrt)
+    model = nnx.merge(graph, state, copy=True)
+    return nnx.state(_one_nnx_model(optimizer, model, axis_name, True), graph=True)
+
+
+def _one_nnx_model(
+    opt_state: Any, model: Any, axis_name: AxisName, graph: bool | None
+) -> Any:
+    """Changes a model in place. `graph` is the mode of nnx; None is the program's."""
+    from flax import nnx
+
+    trained = nnx.state(model, opt_state.wrt, graph=graph)
     if not jax.tree.leaves(trained):
         raise ValueError(
             f"params must be the model that the optimizer updates, got a "
@@ -25,7 +40,7 @@ def one_model(opt_state: Any, params: Any, axis_name: AxisName) -> Any:
         )
     # The other parameters are frozen, or another optimizer trains them.
     rest = nnx.Not(opt_state.wrt)
-    params, others = nnx.state(model, nnx.All(rest, nnx.Param), rest)
+    params, others = nnx.state(model, nnx.All(rest, nnx.Param), rest, graph=graph)
     may_be_frozen = [True] * len(jax.tree.leaves(params))
     nnx.update(
         model,

@@ -17,12 +17,17 @@ from jax.stages import Wrapped
 
 from decentral_jax._core.checks import warn_once
 from decentral_jax._core.jax_private import at_top_level, inside_jit
-from decentral_jax._core.nnx import first_tie, tie_in_modules, variables_of
+from decentral_jax._core.nnx import (
+    first_tie,
+    take_cache_of_partial,
+    tie_in_modules,
+    variables_of,
+)
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._programs.overlap import CutStep, has_marks
 from decentral_jax.processes._agreement import agree, agrees
 from decentral_jax.processes._watch import calls
-from decentral_jax.workers._arguments import Arguments
+from decentral_jax.workers._arguments import Arguments, Donated
 from decentral_jax.workers._compiler_options import known
 from decentral_jax.workers._in_place import InPlace
 from decentral_jax.workers._objects import Call, Objects, unflattened
@@ -72,7 +77,7 @@ class Spmd(Generic[P, R]):
     def __init__(
         self,
         arguments: Arguments,
-        donate_argnums: tuple[int, ...],
+        donated: Donated,
         in_place: bool | None,
         specialize: bool,
         options: tuple[tuple[str, Any], ...],
@@ -80,7 +85,7 @@ class Spmd(Generic[P, R]):
         functools.update_wrapper(self, arguments.fn)
         self._layout = layout = arguments.layout
         self._arguments, self._options = arguments, options
-        self._donate_argnums = donate_argnums
+        self._donated = donated
         self._in_place = in_place
         self._is_first_call = True
         self._calls_with_host_batches = 0
@@ -102,13 +107,14 @@ class Spmd(Generic[P, R]):
     def _compiled(self, *key: Any) -> Wrapped:
         """Returns `_all_workers` with these further arguments; for equal ones, once."""
         if key not in self._jitted:
-            setting = self._arguments, self._donate_argnums, self._in_place
+            setting = self._arguments, self._donated, self._in_place
             self._jitted[key] = _all_workers(*setting, self._starts, *key)
         return self._jitted[key]
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         if self._has_processes:
             self._compare_batches(args, kwargs)
+        take_cache_of_partial()
         flat, held = self._objects.flattened(args, kwargs)
         variables = None
         if self._in_place or self._is_first_call:
@@ -126,6 +132,8 @@ class Spmd(Generic[P, R]):
         except TypeError:
             # Check only after an error: in every step, the check of a large tree would
             # take too long.
+            if self._has_processes:
+                args, kwargs = self._arguments.joined_with_other_processes(args, kwargs)
             self.one_worker(*args, **kwargs)
             raise
         if not self._layout.can_queue_calls:
@@ -226,7 +234,7 @@ class Spmd(Generic[P, R]):
         """
         own, shared, static = self._arguments.separate(*unflattened(args, kwargs))
         self._arguments.check(own, shared)
-        setting = self._arguments, self._donate_argnums, self._in_place, static
+        setting = self._arguments, self._donated, self._in_place, static
         found = []
 
         def one_worker(own, shared):
@@ -285,7 +293,7 @@ class Spmd(Generic[P, R]):
 
     def _in_three(self, traced: OneWorker, leaves: list[Any]) -> ThreePrograms | None:
         def jit(run: Callable[..., PyTree], donates: bool) -> Wrapped:
-            donated = self._donate_argnums if donates else ()
+            donated = self._donated if donates else ()
             setting = self._arguments, donated, self._in_place, self._starts
             return _all_workers(*setting, self._options, run=run)
 
@@ -295,25 +303,35 @@ class Spmd(Generic[P, R]):
         return ThreePrograms(step, traced.structure, jit, self._arguments.static_places)
 
     def __getattr__(self, name: str) -> Any:
-        if name not in ("lower", "trace", "eval_shape"):
-            return getattr(self._general, name)
+        return getattr(self._general, name)
 
-        def traced(*args, **kwargs):
-            with self._layout.own_mesh():
-                args, kwargs = self._arguments.placed(args, kwargs)
-                jitted = self._general
-                if self._chooses:
-                    jitted = self._choose(args, kwargs).jitted
-                found = getattr(jitted, name)(*args, **kwargs)
-            if isinstance(found, InPlace):
-                objects = objects_of(self._named(args, kwargs))
-                results = with_objects(found.results, objects)
-                return jax.eval_shape(lambda x: x, results)
-            if name != "eval_shape" and isinstance(found.out_info, InPlace):
-                return InPlaceStage(found, self._write)
-            return found
+    def trace(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Traces the program of all workers, as for a jitted function."""
+        return self._stage("trace", args, kwargs)
 
-        return traced
+    def lower(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Lowers the program of all workers, as for a jitted function."""
+        return self._stage("lower", args, kwargs)
+
+    def eval_shape(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Returns the shapes and dtypes of the results, as for a jitted function."""
+        return self._stage("eval_shape", args, kwargs)
+
+    def _stage(self, name: str, args: Any, kwargs: Any) -> Any:
+        """Calls a method of the jitted function that a call would run."""
+        with self._layout.own_mesh():
+            args, kwargs = self._arguments.placed(args, kwargs)
+            jitted = self._general
+            if self._chooses:
+                jitted = self._choose(args, kwargs).jitted
+            found = getattr(jitted, name)(*args, **kwargs)
+        if isinstance(found, InPlace):
+            objects = objects_of(self._named(args, kwargs))
+            results = with_objects(found.results, objects)
+            return jax.eval_shape(lambda x: x, results)
+        if name != "eval_shape" and isinstance(found.out_info, InPlace):
+            return InPlaceStage(found, self._write)
+        return found
 
     def _write(self, results: InPlace, args: Any, kwargs: Any) -> Any:
         """Writes the changes of a program that was compiled ahead of time."""
@@ -352,7 +370,7 @@ class Spmd(Generic[P, R]):
 
 def _all_workers(
     arguments: Arguments,
-    donate_argnums: tuple[int, ...],
+    donated: Donated,
     in_place: bool | None,
     starts: Starts,
     options: tuple[tuple[str, Any], ...],
@@ -376,7 +394,7 @@ def _all_workers(
             own, *handed = mapped
             if run is not None:
                 return run(own, shared, *handed)
-            setting = arguments, donate_argnums, in_place, static
+            setting = arguments, donated, in_place, static
             traced = trace_one_worker(*setting, own, shared)
             starts.note(traced, own)
             return traced(own, shared)
@@ -392,7 +410,8 @@ def _all_workers(
 
     return jax.jit(
         all_workers,
-        donate_argnums=donate_argnums,
+        donate_argnums=tuple(x for x in donated if not isinstance(x, str)),
+        donate_argnames=tuple(x for x in donated if isinstance(x, str)) or None,
         static_argnames=arguments.static or None,
         compiler_options=dict(options) or None,
     )

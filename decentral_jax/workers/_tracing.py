@@ -1,17 +1,18 @@
 """Traces and checks the function of one worker, inside the maps over the workers."""
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
 from jax.extend.core import jaxpr_as_fun
 
+from decentral_jax._core.jax_private import is_looking_for_nans
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._programs.copies import contents_of_results, is_given
 from decentral_jax._programs.jaxprs import with_results
 from decentral_jax._programs.lockstep import check_lockstep
-from decentral_jax.workers._arguments import Arguments
+from decentral_jax.workers._arguments import Arguments, Donated
 from decentral_jax.workers._default_changes import DefaultChanges
 from decentral_jax.workers._in_place import Changes, InPlace
 
@@ -22,9 +23,12 @@ class OneWorker:
 
     closed: Any  # closed jaxpr
     structure: Any  # structure of the results
+    untraced: Callable[..., list[Any]]  # the function of the leaves that was traced
 
     def __call__(self, own: PyTree, shared: PyTree) -> PyTree:
         leaves = jax.tree.leaves((own, shared))
+        if is_looking_for_nans():  # A trace has lost the lines.
+            return self.structure.unflatten(self.untraced(*leaves))
         return self.structure.unflatten(jaxpr_as_fun(self.closed)(*leaves))
 
 
@@ -49,7 +53,7 @@ def _returns_trained(program: Any, positions: _Outputs) -> bool:
 
 def trace_one_worker(
     arguments: Arguments,
-    donate_argnums: tuple[int, ...],
+    donated: Donated,
     in_place: bool | None,
     static: Mapping[str, Any],
     own: PyTree,
@@ -60,12 +64,14 @@ def trace_one_worker(
     The checks and the compilation use the same program: to trace it takes long.
     """
     leaves, structure = jax.tree.flatten((own, shared))
-    donated = arguments.names_at(donate_argnums)
+    donated_names = arguments.names_at(donated)
     found = []
 
     def flat(*leaves: Any) -> list[Any]:
         own, shared = structure.unflatten(leaves)
-        changes = Changes(arguments.all_named(own, shared), shared.keys(), donated)
+        changes = Changes(
+            arguments.all_named(own, shared), shared.keys(), donated_names
+        )
         results = arguments.call(static, own, shared)
         default = DefaultChanges(changes, results) if in_place is None else None
         if default is None:
@@ -105,4 +111,9 @@ def trace_one_worker(
                     "out of shared_argnames, or change it only by means of all "
                     "workers, from dj.average."
                 )
-    return OneWorker(closed, tree)
+
+    def untraced(*leaves: Any) -> list[Any]:
+        values = flat(*leaves)
+        return [values[i] for i in chosen]
+
+    return OneWorker(closed, tree, untraced)

@@ -12,13 +12,14 @@ import numpy as np
 from jax.sharding import AxisType, Mesh, PartitionSpec, Sharding
 
 from decentral_jax._core.checks import check_arrays, check_axis_name, check_leading_axes
+from decentral_jax._core.nnx import is_optimizer, tie_in_one_module
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.wording import counted, replacement
 from decentral_jax._exchange.axis import AxisName
 from decentral_jax._exchange.inner import Specs, check_inner
 from decentral_jax.processes._agreement import join_launched_job
 from decentral_jax.topology import AnyTopology, check_topology
-from decentral_jax.workers._arguments import Arguments, reads_nothing
+from decentral_jax.workers._arguments import Arguments, reads_nothing, static_names
 from decentral_jax.workers._compiler_options import for_every_step
 from decentral_jax.workers._copies import (
     check_ties,
@@ -34,7 +35,7 @@ from decentral_jax.workers._layout import (
     sizes_of,
     with_auto_axes,
 )
-from decentral_jax.workers._one_model import one_model
+from decentral_jax.workers._one_model import one_model, one_state
 from decentral_jax.workers._placement import device_groups
 from decentral_jax.workers._spmd import P, R, Spmd
 from decentral_jax.workers._starts import remember_copies
@@ -315,6 +316,14 @@ class Workers:
         if split is None:
             is_local = self.sharding.is_fully_addressable
             split = self._layout.is_explicit or (bool(self.inner) and is_local)
+        if is_optimizer(opt_state) and tie_in_one_module(params):
+            from flax import nnx
+
+            # As a pytree, the model would hold a shared variable twice.
+            graph, state = nnx.split(params, graph=True)
+            step = self.spmd(one_state, static_argnames=("graph", "axis_name"))
+            one = step(opt_state, state, graph=graph, axis_name=self.axis_name)
+            return nnx.merge(graph, first_worker(one, self._layout, split))
         step = self.spmd(one_model, static_argnames="axis_name")
         one = step(opt_state, params, axis_name=self.axis_name)
         return first_worker(one, self._layout, split)
@@ -324,10 +333,12 @@ class Workers:
         fn: Callable[P, R],
         donate_argnums: int | Sequence[int] = (),
         *,
+        donate_argnames: str | Sequence[str] = (),
         in_place: bool | None = None,
         batch_argnames: str | Sequence[str] = (),
         shared_argnames: str | Sequence[str] = (),
         static_argnames: str | Sequence[str] = (),
+        static_argnums: int | Sequence[int] = (),
         specialize: bool = False,
         compiler_options: Mapping[str, Any] | None = None,
     ) -> Spmd[P, R]:
@@ -349,6 +360,7 @@ class Workers:
             `update` of an algorithm.
           donate_argnums: Positions of arguments whose memory may be reused for the
             results, as in `jax.jit`. List the arguments that hold the training state.
+          donate_argnames: The same, by the names of parameters of `fn`.
           in_place: Whether the changes that `fn` makes to Flax nnx arguments reach your
             objects. Pass True for a training step, which then behaves as under
             `nnx.jit`, and False for an evaluation. With None, `spmd` decides by what
@@ -370,6 +382,7 @@ class Workers:
           static_argnames: Names of parameters of `fn` whose values are not arrays, such
             as a string or `train=True`. The values must be hashable, and `fn` is
             compiled again for each new value.
+          static_argnums: The same, by the positions of parameters of `fn`.
           specialize: Whether to compile a separate program for each kind of step, such
             as one for steps that communicate and one for steps that do not, up to 32
             programs. Without the conditional between them, XLA can overlap messages
@@ -421,15 +434,14 @@ class Workers:
             fn,
             self._layout,
             shared_argnames=shared_argnames,
-            static_argnames=static_argnames,
+            static_argnames=static_names(fn, static_argnums, static_argnames),
             batch_argnames=batch_argnames,
         )
-        if isinstance(donate_argnums, int):
-            donate_argnums = (donate_argnums,)
+        donated = arguments.donated(donate_argnums, donate_argnames)
         if compiler_options is None:
             compiler_options = self.compiler_options
         options = tuple(sorted(compiler_options.items()))
-        setting = arguments, tuple(donate_argnums), in_place, specialize, options
+        setting = arguments, donated, in_place, specialize, options
         # A top-level function of this library, such as `dj.eval_params`, reuses its
         # compiled program.
         if reads_nothing(fn):

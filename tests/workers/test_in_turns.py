@@ -220,3 +220,66 @@ def test_the_remedy_for_chains():
     tx = optax.chain(optax.clip(1.0), APAM)
     arrives = LAYOUTS["vmap"](lambda x: dj.uses_gradient(APAM, tx.init(x)))(VALUES)
     assert np.flatnonzero(arrives).tolist() == [7]
+
+
+@pytest.mark.parametrize("layout", ["vmap", "shard_map"])
+def test_an_idle_worker_returns_what_the_program_says(layout):
+    def step(x):
+        def new(x):
+            return 2 * x, {"mean": x + 1, "count": jnp.int32(5)}
+
+        old = None, {"mean": -x, "count": 4}
+        return dj.in_turns(new, active=x >= 6, otherwise=old)(x)
+
+    doubled, state = LAYOUTS[layout](step, 8)(VALUES)
+    assert doubled.tolist() == [0] * 6 + [12, 14]
+    assert state["mean"].tolist() == [0, -1, -2, -3, -4, -5, 7, 8]
+    assert state["count"].tolist() == [4] * 6 + [5, 5]
+
+
+@pytest.mark.parametrize("otherwise", [1.0, (None, None, None), {"a": 1.0}])
+def test_otherwise_must_fit_the_results(otherwise):
+    with pytest.raises(
+        ValueError, match=r"otherwise must be a tree like .* write None"
+    ):
+        dj.in_turns(lambda x: (x, x), active=True, otherwise=otherwise)(1.0)
+
+
+def test_a_change_of_mode_reaches_the_callers_model():
+    def evaluate(model, x):
+        model.eval()
+        return model(x)
+
+    model = nnx.Sequential(nnx.Dropout(0.5, rngs=nnx.Rngs(0)))
+    dj.in_turns(evaluate)(model, VALUES)
+    assert model.layers[0].deterministic
+
+
+def test_tied_weights_stay_tied_in_tree_mode():
+    layer = nnx.Linear(8, 8, rngs=nnx.Rngs(0))
+    arguments = nnx.Sequential(layer, nnx.tanh, layer), VALUES
+    with nnx.set_graph_mode(False), nnx.set_graph_updates(False):
+        gradient = nnx.grad(lambda m, x: m(x).sum(), graph=True, graph_updates=True)
+        assert_close(dj.in_turns(gradient)(*arguments), gradient(*arguments))
+
+
+@pytest.mark.parametrize(
+    ("before", "remembers"),
+    [
+        (optax.trace(0.9), True),
+        (optax.chain(optax.identity(), optax.scale_by_adam()), True),
+        (optax.clip(1.0), False),
+        (optax.inject_hyperparams(optax.scale)(2.0), False),
+    ],
+)
+@pytest.mark.parametrize(
+    "chain", [optax.chain, lambda *x: optax.named_chain(*zip("ba", x, strict=True))]
+)
+def test_what_remembers_gradients_before_a_simulation_gets_all(
+    before, remembers, chain
+):
+    master = optax.sgd(0.1, momentum=0.9)  # Its own momentum does not count.
+    algorithm = dj.asynchronous(master, dj.traces.round_robin(8, 16))
+    tx = chain(before, algorithm)
+    used = LAYOUTS["vmap"](lambda x: dj.uses_gradient(algorithm, tx.init(x)), 8)(VALUES)
+    assert used.tolist() == [True] + [remembers] * 7
