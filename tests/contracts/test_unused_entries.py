@@ -11,6 +11,7 @@ import optax
 import pytest
 
 import decentral_jax as dj
+from tests.reference import worker_adam
 
 pytestmark = pytest.mark.usefixtures("standard_promotion", "optimized")
 RING = dj.topology.ring(4)
@@ -39,18 +40,23 @@ OPTIMIZERS = {
 }
 
 
-def rare_rows(tx, steps):
-    """Returns the mean model's rows `[steps, 8, 4]` that occur only at first."""
+def problem(steps):
+    """Returns how often each worker meets each row in each step, and the best table."""
     rng = np.random.default_rng(0)
     tokens = rng.integers(8, size=(steps, 4, 8))
     tokens[:USED] = rng.integers(16, size=(USED, 4, 8))
     counts = (tokens[..., None] == np.arange(16)).mean(2, dtype="float32")[..., None]
-    wanted = rng.standard_normal((16, 4), np.float32)
+    return counts, rng.standard_normal((16, 4), np.float32)
+
+
+def rare_rows(tx, steps):
+    """Returns the mean model's rows `[steps, 8, 4]` that occur only at first."""
+    counts, wanted = problem(steps)
 
     def step(carry, count):  # with the gradient of a squared error
         table, state = carry
         updates, state = tx.update(count * (table - wanted), state, table)
-        return (table + updates, state), table[8:]
+        return (table + updates, state), (table + updates)[8:]
 
     def run(counts):
         start = jnp.zeros((16, 4))
@@ -78,11 +84,58 @@ def test_stale_estimates_need_the_references_remedy(name):
     assert drift(STALE[name](remedy)) < 0.1
 
 
+def in_float64(name, adamw, steps):
+    """Returns the last rare rows, by the equations of the pages, without any mask."""
+    counts, wanted = problem(steps)
+    x, y, correction, total, last = np.zeros((5, 4, 16, 4))
+
+    def mixed(z, rounds):
+        return np.tensordot(np.linalg.matrix_power(RING.matrix, rounds), z, 1)
+
+    for t, count in enumerate(counts, start=1):
+        gradient = count * (x - wanted)
+        if name == "dsgt":
+            y, last = mixed(y, 1) + gradient - last, gradient
+            x = mixed(x, 1) + adamw(y, x)
+        elif name == "detag":
+            total = total + gradient / 2
+            if t % 2 == 0:
+                x = mixed(x, 2) + adamw(mixed(y, 2), x)
+                y, last, total = mixed(y, 2) + total - last, total, 0
+        else:
+            y = y + (gradient + correction) / 4
+            x = x + adamw(gradient + correction, x)
+            if t % 4 == 0:
+                x, correction, y = mixed(x, 2), correction + mixed(y, 2) - y, 0
+    return x.mean(0)[8:]
+
+
+PLAIN_ROUNDS = {"rounds": 2, "gossip_momentum": 0.0}
+BY_THE_PAGES = {
+    "detag": lambda x: dj.detag(x, RING, **PLAIN_ROUNDS),
+    "detag_local_steps": lambda x: dj.detag(x, RING, local_steps=4, **PLAIN_ROUNDS),
+    "dsgt": lambda x: dj.dsgt(x, RING, order="combine_then_adapt"),
+}
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("wire_dtype", [None, "bfloat16"])
-@pytest.mark.parametrize("name", ["detag", "detag_local_steps", "dsgt"])
-def test_they_stay_in_long_runs_and_with_short_messages(name, wire_dtype):
-    tx = CORRECTING[name](OPTIMIZERS["adamw"], wire_dtype=wire_dtype)
+@pytest.mark.parametrize("n", [1, 4], ids=["adamw", "worker_adamw"])
+@pytest.mark.parametrize("name", BY_THE_PAGES)
+def test_they_follow_a_reference_in_float64_for_20_000_steps(name, n):
+    options = {"b2": 0.95, "weight_decay": 0.01}
+    optimizer = optax.adamw(0.01, **options)
+    if n > 1:
+        optimizer = dj.worker_adamw(0.01, num_workers=n, **options)
+    expected = in_float64(name, worker_adam.worker_adamw(0.01, n, **options), 20_000)
+    found = rare_rows(BY_THE_PAGES[name](optimizer), 20_000)[-1]
+    np.testing.assert_allclose(found, expected, atol=1e-3)
+    assert np.abs(expected).max() > 0.1  # Weight decay has left something.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", BY_THE_PAGES)
+def test_they_stay_with_short_messages(name):
+    tx = CORRECTING[name](OPTIMIZERS["adamw"], wire_dtype="bfloat16")
     assert drift(tx, 20_000) < 1e-2
 
 
