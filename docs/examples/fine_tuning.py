@@ -181,7 +181,7 @@ def train(model: GPT2, windows: np.ndarray, lora: bool) -> GPT2:
     tx = create_optimizer(LORA_RATE if lora else RATE)
 
     def train_step(model, optimizer, windows):  # for one worker
-        gradient = nnx.value_and_grad(loss_fn, argnums=nnx.DiffState(0, trained))
+        gradient = nnx.compat.value_and_grad(loss_fn, argnums=nnx.DiffState(0, trained))
         loss, grads = gradient(model, windows)
         optimizer.update(model, grads)
         return loss

@@ -88,7 +88,7 @@ def loss_fn(model, images, labels):
 
 def train_step(model, optimizer, images, labels):
     """Trains one worker on one batch: an ordinary nnx step."""
-    loss, grads = nnx.value_and_grad(loss_fn)(model, images, labels)
+    loss, grads = nnx.compat.value_and_grad(loss_fn)(model, images, labels)
     optimizer.update(model, grads)
     return dj.average(loss)
 

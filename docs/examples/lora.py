@@ -112,7 +112,9 @@ def create(workers, num_steps):
 def train_step(adapters, optimizer, images, labels, base):
     """Trains the adapters of one worker on one batch."""
     model = nnx.merge(*base, adapters)  # shares its variables with `adapters`
-    loss, grads = nnx.value_and_grad(loss_fn, argnums=ADAPTERS)(model, images, labels)
+    loss, grads = nnx.compat.value_and_grad(loss_fn, argnums=ADAPTERS)(
+        model, images, labels
+    )
     optimizer.update(model, grads)
     return dj.average(loss)
 

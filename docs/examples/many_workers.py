@@ -37,7 +37,7 @@ def loss_fn(model, batch):
 
 def train_step(model, optimizer, batch):
     """Takes one worker's step. Only the gradient runs in turns: it sends nothing."""
-    loss, grads = dj.in_turns(nnx.value_and_grad(loss_fn))(model, batch)
+    loss, grads = dj.in_turns(nnx.compat.value_and_grad(loss_fn))(model, batch)
     optimizer.update(model, grads)
     return loss
 

@@ -6,6 +6,7 @@ import jax
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 
 import decentral_jax as dj
 from tests.support.pages import PAGES, marked, programs
@@ -33,6 +34,16 @@ def test_programs_on_pages_run(page, standard_promotion, capsys, warnings):
         (message,) = warnings.messages
         assert "optimizer states that start anew" in message
         warnings.clear()
+
+
+@pytest.mark.slow
+@pytest.mark.sample(2, rotates=True)
+@pytest.mark.parametrize("page", [x for x in PAGES if "nnx." in "".join(programs(x))])
+def test_programs_on_pages_run_in_the_tree_mode_of_nnx(page, standard_promotion):
+    names: dict = {}
+    with nnx.set_graph_mode(False), nnx.set_graph_updates(False):
+        for program in programs(page):
+            exec(compile(program, page, "exec"), names)
 
 
 @pytest.mark.slow
