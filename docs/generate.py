@@ -23,6 +23,7 @@ import decentral_jax as dj
 # The experiments are in the checkout, and not installed.
 sys.path.append(str(Path(__file__).resolve().parents[1]))
 import reproductions
+import suite_tables
 
 from experiments.pages import rows_of
 
@@ -302,6 +303,7 @@ TABLES = {
     "replaced": replaced,
     "compressors": compressors,
     "topologies": topologies,
+    **suite_tables.TABLES,
     **{x: functools.partial(reproductions.table, x) for x in reproductions.SHOWN},
 }
 # These calls have one page of the API, and are left out of the others.

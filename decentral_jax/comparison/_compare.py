@@ -5,7 +5,7 @@ import math
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import optax
@@ -215,7 +215,7 @@ def _checked_program(init: Any, step: Any, batches: Any, evaluate: Any) -> Progr
                 "dj.compare(init, step, batches, evaluate, ...)."
             )
     if callable(batches):
-        return Program(init, step, batches, evaluate)
+        return Program(init, step, cast(Any, batches), evaluate)
     if not isinstance(batches, Sequence):
         raise TypeError(
             "batches must be a list or a function, because every run reads them again, "
@@ -267,6 +267,6 @@ def _built(name: str, from_rate: Any, rate: float) -> optax.GradientTransformati
             f"{type(from_rate).__name__}: write lambda rate: before it, and use rate "
             "in it."
         )
-    tx = from_rate(rate)
+    tx: Any = from_rate(rate)
     check_optimizer(f"the result of {name}", tx)
     return tx

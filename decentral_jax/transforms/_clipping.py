@@ -41,10 +41,10 @@ def clip_by_global_norm(
 
     def update_fn(
         updates: optax.Updates,
-        state: optax.EmptyState,
+        state: optax.OptState,
         params: optax.Params | None = None,
         **extra_args: Any,
-    ) -> tuple[optax.Updates, optax.EmptyState]:
+    ) -> tuple[optax.Updates, optax.OptState]:
         axes = (named_model_axes() or frozenset()) & varying_axes(updates)
         parts = counted_once(jax.tree.map(wide, updates), axes)
         norm = jnp.sqrt(model_sum(optax.tree.norm(parts, squared=True), axes))

@@ -102,7 +102,7 @@ def scale_by_worker_adam(
 
     def update_fn(
         updates: optax.Updates,
-        state: ScaleByWorkerAdamState,
+        state: Any,
         params: optax.Params | None = None,
         **extra_args: Any,
     ) -> tuple[optax.Updates, ScaleByWorkerAdamState]:

@@ -109,16 +109,22 @@ def in_turns(
 def _unless_idle(active: jax.Array, results: R, otherwise: PyTree) -> R:
     """Returns the results, or for an idle worker the arrays of `otherwise`."""
 
+    def is_none(x: Any) -> bool:
+        return x is None
+
     def chosen(idle: Any, result: Any) -> Any:
-        if idle is None:
-            return result
-        if jax.tree.structure(result) != jax.tree.structure(idle):
-            raise ValueError("an array stands for a part with several")
-        idle = idle if isinstance(idle, jax.Array) else jnp.asarray(idle, result.dtype)
+        if not isinstance(idle, jax.Array):
+            idle = jnp.asarray(idle, result.dtype)
         return jnp.where(active, result, idle)
 
+    def of_part(idle: Any, part: Any) -> Any:
+        if idle is None:
+            return part
+        # Unlike in a prefix of JAX, an array stands for only one.
+        return jax.tree.map(lambda result, x: chosen(x, result), part, idle)
+
     try:
-        return jax.tree.map(chosen, otherwise, results, is_leaf=lambda x: x is None)
+        return jax.tree.map(of_part, otherwise, results, is_leaf=is_none)
     except ValueError as error:
         raise ValueError(
             "otherwise must be a tree like the results of fn, "

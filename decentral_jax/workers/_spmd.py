@@ -132,9 +132,10 @@ class Spmd(Generic[P, R]):
         except TypeError:
             # Check only after an error: in every step, the check of a large tree would
             # take too long.
+            given: Any = args, kwargs
             if self._has_processes:
-                args, kwargs = self._arguments.joined_with_other_processes(args, kwargs)
-            self.one_worker(*args, **kwargs)
+                given = self._arguments.joined_with_other_processes(args, kwargs)
+            self.one_worker(*given[0], **given[1])
             raise
         if not self._layout.can_queue_calls:
             jax.block_until_ready(results)

@@ -20,6 +20,7 @@ HUBS = {"hub": 4, "worker": 2}
 BATCH = 4  # windows per worker and step
 CONTEXT = 16
 LAYERS = 2
+SETTINGS = {"b2": 0.99, "weight_decay": 0.1}  # of AdamW
 
 
 class Block(nnx.Module):
@@ -73,8 +74,13 @@ def schedule(rate, steps):
 
 
 def adamw(rate, steps, b1=0.9):
-    """Returns an ordinary optimizer."""
-    return optax.adamw(schedule(rate, steps), b1=b1, b2=0.99, weight_decay=0.1)
+    """Returns the optimizer of an all-reduce."""
+    return optax.adamw(schedule(rate, steps), b1=b1, **SETTINGS)
+
+
+def worker_adamw(rate, steps, b1=0.9, workers=WORKERS):
+    """Returns the same for workers that step before they exchange."""
+    return dj.worker_adamw(schedule(rate, steps), b1, **SETTINGS, num_workers=workers)
 
 
 def clipped(optimizer):
@@ -88,16 +94,16 @@ def all_reduce(rate, steps):
 
 
 def detag(rate, steps):
-    """Workers take four local steps, and then gossip with their neighbors."""
+    """Workers take two local steps, and then gossip with their neighbors."""
     ring = dj.topology.ring(WORKERS)
-    return dj.detag(clipped(adamw(rate, steps)), ring, rounds=4, local_steps=4)
+    return dj.detag(clipped(worker_adamw(rate, steps)), ring, local_steps=2)
 
 
 def def_a(rate, steps):
     """Workers send one entry in 16. The residual takes the place of the momentum."""
     block = dj.compression.random_block(16)
-    optimizer = clipped(adamw(rate, steps, b1=0.0))
-    return dj.detached_sgd(optimizer, block, variant="DEF-A", detach=0.15)
+    optimizer = clipped(worker_adamw(rate, steps, b1=0.0))
+    return dj.detached_sgd(optimizer, block, variant="DEF-A")
 
 
 def d_grab(rate, steps, steps_per_epoch):
@@ -108,7 +114,7 @@ def d_grab(rate, steps, steps_per_epoch):
 
 def master(rate, ticks):
     """The optimizer of an asynchronous master, also for `dj.engine.run`."""
-    optimizer = clipped(adamw(rate, ticks, b1=0.9 ** (1 / WORKERS)))
+    optimizer = clipped(adamw(rate / 4, ticks, b1=0.9 ** (1 / WORKERS)))
     return dj.weight_prediction(optimizer, steps=4 * (WORKERS - 1))
 
 
@@ -124,15 +130,17 @@ def apam(rate, steps):
 
 
 def mll_sgd(rate, steps):
-    """Hubs average their models every 8 steps, and gossip every 32."""
+    """Hubs average their models every 2 steps, and gossip every 4."""
     ring = dj.topology.ring(HUBS["hub"])
-    return dj.mll_sgd(clipped(adamw(rate, steps)), ring, tau=8, q=4)
+    return dj.mll_sgd(clipped(worker_adamw(rate, steps)), ring, tau=2, q=2)
 
 
-def hubs(rate, steps, b1=0.5):
+def hubs(rate, steps):
     """In place of MLL-SGD: hubs average their gradients, and send little to others."""
-    optimizer = adamw(rate, steps, b1)
-    between = dj.send_less(optimizer, ratio=60, num_steps=steps, axis_name="hub")
+    optimizer = worker_adamw(rate, steps, workers=HUBS["hub"])
+    between = dj.send_less(
+        optimizer, ratio=60, num_steps=steps, outer="mean", axis_name="hub"
+    )
     return optax.chain(dj.average_gradients(axis_name="worker"), clipped(between))
 
 
@@ -154,15 +162,15 @@ def apam_step(model, optimizer, batch):
     optimizer.update(model, gradient(model, batch))
 
 
-# Each method, with its learning rate as a multiple of the all-reduce's, and its step.
+# Each method, and its step.
 METHODS = {
-    "all_reduce": (all_reduce, 1, train_step),
-    "detag": (detag, 2, train_step),
-    "def_a": (def_a, 2, train_step),
-    "d_grab": (d_grab, 1, d_grab_step),
-    "apam": (apam, 0.25, apam_step),
-    "mll_sgd": (mll_sgd, 1, train_step),
-    "hubs": (hubs, 1, train_step),
+    "all_reduce": (all_reduce, train_step),
+    "detag": (detag, train_step),
+    "def_a": (def_a, train_step),
+    "d_grab": (d_grab, d_grab_step),
+    "apam": (apam, apam_step),
+    "mll_sgd": (mll_sgd, train_step),
+    "hubs": (hubs, train_step),
 }
 
 
@@ -179,11 +187,11 @@ def main(method="detag", text=None, width=32, rate=0.01, steps=640) -> float:
     windows = windows_of(np.int32(tokens))
     train, test = np.split(windows, [len(windows) * 9 // 10])
 
-    make, factor, step = METHODS[method]
+    make, step = METHODS[method]
     if method == "d_grab":
-        tx = make(factor * rate, steps, len(train) // (WORKERS * BATCH))
+        tx = make(rate, steps, len(train) // (WORKERS * BATCH))
     else:
-        tx = make(factor * rate, steps)
+        tx = make(rate, steps)
     model = Transformer(len(alphabet), width, nnx.Rngs(0))
     optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
     model, optimizer = workers.replicate((model, optimizer))

@@ -37,9 +37,9 @@ def accum_adamw(
         zeros = optax.tree.zeros_like(params)
         return AccumAdamState(jnp.zeros([], jnp.int32), zeros, adam.init(params))
 
-    def update(gradients: Any, state: Any, params: Any = None) -> Any:
-        step, _ = adam.update(gradients, state.adam)
-        count, total = state.count + 1, optax.tree.add(state.total, gradients)
+    def update(updates: Any, state: Any, params: Any = None) -> Any:
+        step, _ = adam.update(updates, state.adam)
+        count, total = state.count + 1, optax.tree.add(state.total, updates)
         _, finished = adam.update(optax.tree.scale(1 / window, total), state.adam)
         at_end = optax.tree.zeros_like(total), finished
         kept = optax.tree.where(count % window == 0, at_end, (total, state.adam))

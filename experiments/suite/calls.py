@@ -88,7 +88,7 @@ def plain(job: Job, rate: float, adamw: AdamW = _optax, **changes: Any) -> Optim
     return _clipped(job, _unclipped(job, rate, adamw, **changes))
 
 
-def detag(job: Job, rate: float, adamw: AdamW, **options: int) -> Optimizer:
+def detag(job: Job, rate: float, adamw: AdamW, **options: Any) -> Optimizer:
     """DeTAG with local steps on a ring."""
     ring = dj.topology.ring(job.workers)
     return dj.detag(plain(job, rate, adamw), ring, **{"local_steps": 2} | options)
@@ -199,10 +199,10 @@ def _predicting(job: Job, optimizer: Optimizer) -> Optimizer:
     ahead = dj.weight_prediction(_clipped(job, optimizer), steps=4 * (n - 1))
     tx = dj.asynchronous(ahead, dj.traces.round_robin(n, n * job.task.steps))
 
-    def update(gradients: Any, state: Any, params: Any = None) -> Any:
+    def update(updates: Any, state: Any, params: Any = None) -> Any:
         def tick(carry: Any, _: None) -> Any:
-            updates, state = tx.update(gradients, carry[1], carry[0])
-            return (optax.apply_updates(carry[0], updates), state), None
+            step, state = tx.update(updates, carry[1], carry[0])
+            return (optax.apply_updates(carry[0], step), state), None
 
         (received, state), _ = dj.scan(tick, (params, state), None, length=n)
         return optax.tree.sub(received, params), state

@@ -75,7 +75,7 @@ def _cells(
         runs_as |= {
             name: call.with_sgd
             for name, call in calls.items()
-            if call.with_sgd in calls
+            if call.with_sgd and call.with_sgd in calls
         }
     shown = set()
     for group in _groups(calls):

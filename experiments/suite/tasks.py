@@ -177,7 +177,7 @@ def resnet(data_dir: Path) -> Task:
         pixels, labels = batch
         mirrors = rng.random((len(pixels), 1, 1, 1)) < 0.5
         pixels = np.where(mirrors, pixels[:, :, ::-1], pixels)
-        return np.roll(pixels, rng.integers(-3, 4, size=2), (1, 2)), labels
+        return np.roll(pixels, rng.integers(-3, 4, size=2).tolist(), (1, 2)), labels
 
     cifar = images.load("cifar10", data_dir)
     return Task(

@@ -103,7 +103,7 @@ MIXING = {
     ),
     "two axes in place of one": (
         lambda: jax.eval_shape(
-            dj.Workers({"hub": 4, "worker": 2}).spmd(dj.average), HUBS
+            dj.Workers({"hub": 4, "worker": 2}).spmd(lambda x: dj.mix(x, RING)), HUBS
         ),
         r"ValueError: 'workers' | but \('hub', 'worker'\) is | pass axis_name=\('hub'",
     ),
@@ -376,8 +376,8 @@ ALGORITHMS = {
         lambda: dj.d2(0.1, RING.lazy(0.5), period=2, order="combine_then_adapt"),
         "ValueError: order | 'combine_then_adapt' | leave it out",
     ),
-    "d2 on a ring": (
-        lambda: dj.d2(0.1, RING),
+    "EXTRA on a ring": (
+        lambda: dj.exact_diffusion(RING, order="combine_then_adapt"),
         r"ValueError: topology | -0.3333 | lazy\(0.75\)",
     ),
     "d2 on a schedule": (

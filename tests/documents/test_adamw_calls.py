@@ -1,4 +1,8 @@
-"""The papers' pages recommend the very calls that we measure."""
+"""The guide, the papers' pages, and the example have the very calls that we measure."""
+
+import importlib
+import re
+from unittest import mock
 
 import jax
 import numpy as np
@@ -6,51 +10,37 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from experiments.papers.adamw.contenders import CONTENDERS
+from experiments.suite import calls, tasks
 from experiments.support.examples import load
 from tests.support.layouts import LAYOUTS
-from tests.support.pages import marked, measured_rows
+from tests.support.pages import DOCS, marked
 
-# By the marker of a page's call: the text and the method of its row in the table.
-ROWS = {
-    "detag": ("similar", "DeTAG, local steps"),
-    "def_a": ("similar", "DEF-A, no momentum"),
-    "d_grab": ("epochs", "D-GraB"),
-    "apam": ("similar", "master with AdamW, predicted"),
-    "hubs": ("similar", "hubs with send_less"),
-    "D2": ("dissimilar", "D2"),
-    "send_less, ratio 16": ("similar", "send_less, ratio 16"),
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("standard_promotion")]
+# By the marker of a page's call, or the method of the example: its name in the suite.
+NAMES = {
+    "detag": "DeTAG",
+    "def_a": "DEF-A",
+    "d_grab": "D-GraB",
+    "apam": "master, 0.7",
+    "mll_sgd": "MLL-SGD",
+    "hubs": "hubs",
+    "D2": "D2",
 }
-TABLE = {(x[0], x[1]): x[2:] for x in measured_rows("adamw/shares")}
+CALLS = calls.OURS | calls.RIVALS | calls.D_GRAB
+RATE, SETTINGS = 0.005, {"b2": 0.99, "weight_decay": 0.1}
+JOB = calls.Job(tasks.Task(None, None, None, 4, RATE, tasks.cosine, SETTINGS, True))
 
 
-def test_the_guide_has_the_measured_shares():
-    rows = marked("situations").splitlines()[2:-1]
-    chosen = ROWS["D2"], ROWS["def_a"], ("epochs", "all-reduce")
-    chosen += ROWS["apam"], ROWS["hubs"]
-    assert [x.split("|")[3].strip() for x in rows] == [TABLE[x][1] for x in chosen]
+def built(make):
+    """Returns a transformation; of a simulation, only its master."""
+    with mock.patch.object(dj, "asynchronous", wraps=dj.asynchronous) as simulation:
+        tx = make()
+    return simulation.call_args.args[0] if simulation.called else tx
 
 
-def test_the_example_has_the_best_settings():
-    example = load("five_papers")
-    for method in example.METHODS.keys() & ROWS.keys():
-        text, _ = ROWS[method]
-        rate, baseline = TABLE[ROWS[method]][3], TABLE[text, "all-reduce"][3]
-        assert float(rate) == example.METHODS[method][1] * float(baseline)
-    assert example.hubs.__defaults__ == (float(TABLE[ROWS["hubs"]][4]),)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("method", ROWS)
-def test_a_page_has_the_measured_call(method, standard_promotion):
-    names = {"dj": dj, "optax": optax}
-    exec(marked(f"adamw-{method}"), names)
-    contender = CONTENDERS[ROWS[method][1]]
-    *_, rate, b1 = TABLE[ROWS[method]]
-    b1 = None if b1 == "the example's" else float(b1)
-    measured = contender.make(float(rate), 400, b1)
-    is_ordered = contender.orders_examples
-    shape = 8, 100, *[2] * is_ordered, 16
+def assert_is_measured(name, make):
+    call = CALLS[name]
+    shape = 8, 100, *[2] * call.orders_examples, 16
     targets = np.random.default_rng(0).standard_normal(shape, "float32")
 
     def trained(tx):
@@ -62,6 +52,45 @@ def test_a_page_has_the_measured_call(method, standard_promotion):
             start = np.ones(16, "float32")
             return jax.lax.scan(step, (start, tx.init(start)), targets)[0][0]
 
-        return LAYOUTS["vmap"](run, contender.workers)(targets)
+        return LAYOUTS["vmap"](run, JOB.hubs if call.has_hubs else 8)(targets)
 
-    np.testing.assert_allclose(trained(names["tx"]), trained(measured), atol=1e-5)
+    measured = built(lambda: call.make(JOB, RATE))
+    np.testing.assert_allclose(trained(built(make)), trained(measured), atol=1e-5)
+
+
+@pytest.mark.parametrize("method", NAMES)
+def test_a_page_has_the_measured_call(method):
+    def of_page():
+        names = {"dj": dj, "optax": optax}
+        exec(marked(f"adamw-{method}"), names)
+        return names["tx"]
+
+    assert_is_measured(NAMES[method], of_page)
+
+
+@pytest.mark.parametrize("method", [x for x in NAMES if x != "D2"])
+def test_the_example_has_the_measured_call(method):
+    make, _ = load("five_papers").METHODS[method]
+    steps_per_epoch = [50] if method == "d_grab" else []
+    assert_is_measured(NAMES[method], lambda: make(RATE, 400, *steps_per_epoch))
+
+
+def test_the_table_of_advice_has_the_measured_calls(monkeypatch):
+    monkeypatch.syspath_prepend(DOCS)
+    adamw = calls.plain(JOB, RATE, dj.worker_adamw)
+    shown = {
+        name: found[1]
+        for _, cell, name in importlib.import_module("suite_tables").ADVICE
+        if (found := re.search(r"`(dj\.\w+\(.*\))`", cell))
+    }
+    assert len(shown) == 4
+    for name, text in shown.items():
+        ring = dj.topology.ring(4 if CALLS[name].has_hubs else 8)
+        names = {"dj": dj, "adamw": adamw, "ring": ring, "steps": 400}
+        assert_is_measured(name, lambda text=text, names=names: eval(text, names))
+
+
+@pytest.mark.parametrize("name", ["DeTAG", "send_less"])
+def test_the_comparison_recommends_measured_calls(name):
+    methods = dj.comparison.recommended(lambda x: calls.plain(JOB, x, dj.worker_adamw))
+    assert_is_measured(name, lambda: methods[name](RATE))

@@ -20,6 +20,8 @@ from experiments.quality.flat import Flat
 from experiments.quality.slow_links import Worth
 from experiments.quality.tasks import ALL_REDUCE, RATIOS, TASKS, Method
 from experiments.quality.worth import flat_job, streaming_job
+from experiments.suite import calls as suite
+from experiments.suite.tasks import Task, cosine
 from tests.support.pages import manual, marked, measured_rows
 
 ROOT = Path(__file__).parents[2]
@@ -31,6 +33,7 @@ ADVICE = (
     "docs/reference/send_less.md",
 )
 OPTIMIZER = object()
+SUITE_JOB = suite.Job(Task(None, None, None, 4, 0.1, cosine, {}))
 
 
 def page(name):
@@ -74,6 +77,10 @@ def measured():
         }
         | {*map(call_of_the_race, SLOW_LINKS)}
         | {
+            called(lambda call=call: call.make(SUITE_JOB, 0.1))
+            for call in (suite.RULES | suite.DIFFERENT_DATA).values()
+        }
+        | {
             ("send_less", frozenset({"ratio": ratio, **options}.items()))
             for *_, ratio in calls.JOBS
             for options in calls.CALLS.values()
@@ -88,6 +95,8 @@ def test_pages_recommend_measured_calls(name, measured):
     arguments = r"\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*\)"
     # The README's table of the papers comes before its advice.
     advice = page(name).rpartition("## Slow networks")[2]
+    # `test_adamw_calls.py` has the guide's first table.
+    advice = re.sub("<!-- generated: advice -->.*?<!--", "", advice, flags=re.S)
     found = re.findall(rf"dj\.(?:{algorithms}){arguments}", advice)
     assert found
     assert {of_text(call) for call in found} <= measured

@@ -406,11 +406,11 @@ ROWS |= {
         ("num_workers", 8.0, "TypeError: num_workers | 8.0"),
         ("learning_rate", -1.0, "ValueError: learning_rate | -1.0"),
         ("weight_decay", "none", "TypeError: weight_decay | 'none'"),
-        ("b1", 1.0, r"ValueError: b1 | \[0, 1\) | 1.0"),
-        ("b2", -0.1, r"ValueError: b2 | \[0, 1\) | -0.1"),
+        ("b1", 1.0, r"ValueError: b1 | \[0.0, 1.0\) | 1.0"),
+        ("b2", -0.1, r"ValueError: b2 | \[0.0, 1.0\) | -0.1"),
         ("eps", -1.0, "ValueError: eps | -1.0"),
         ("eps_root", np.nan, "ValueError: eps_root | nan"),
-        ("mu_dtype", "int8", "ValueError: mu_dtype | int8"),
+        ("mu_dtype", "int8", "TypeError: mu_dtype | int8"),
         ("nesterov", "no", "TypeError: nesterov | 'no' | True or False"),
     )
 }

@@ -68,6 +68,20 @@ def _():
     assert four().spmd(total, batch_argnames=names)(np.ones(8))[0] == 2
 
 
+@refusal("or give the parameter a name")
+def _():
+    yield lambda: four().spmd(lambda x, *rest: x * len(rest[0]), static_argnums=1)
+    step = four().spmd(lambda x, word: x * len(word), static_argnums=1)
+    assert step(jnp.ones(4), "ab")[0] == 2
+
+
+@refusal("write None for each part")
+def _():
+    yield lambda: dj.in_turns(lambda x: (x, x), active=False, otherwise=2.0)(1.0)
+    both = dj.in_turns(lambda x: (x, x), active=False, otherwise=(None, 2.0))
+    assert both(1.0) == (0, 2)
+
+
 @refusal("name each parameter once")
 def _():
     yield lambda: four().spmd(total, batch_argnames="batch", shared_argnames="batch")
