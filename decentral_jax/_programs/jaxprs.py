@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Var
+from jax.ref import AbstractRef
 from jax.sharding import AbstractDevice, AbstractMesh, AxisType, PartitionSpec
 
 # JAX's names of the primitives. shard_map(check_vma=True) chooses the variants with
@@ -176,7 +177,7 @@ def with_results(program: Any, positions: Sequence[int]) -> Any:
 
 def references(atoms: Sequence[Any]) -> list[int]:
     """Returns the positions of the mutable arrays, those of `jax.new_ref`."""
-    return [i for i, x in enumerate(atoms) if isinstance(x.aval, jax.ref.AbstractRef)]
+    return [i for i, x in enumerate(atoms) if isinstance(x.aval, AbstractRef)]
 
 
 def split_scan(eqn: JaxprEqn, operands: Sequence[Any]) -> tuple[Any, Any, Any]:

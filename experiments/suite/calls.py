@@ -91,7 +91,8 @@ def plain(job: Job, rate: float, adamw: AdamW = _optax, **changes: Any) -> Optim
 def detag(job: Job, rate: float, adamw: AdamW, **options: Any) -> Optimizer:
     """DeTAG with local steps on a ring."""
     ring = dj.topology.ring(job.workers)
-    return dj.detag(plain(job, rate, adamw), ring, **{"local_steps": 2} | options)
+    options.setdefault("local_steps", 2)
+    return dj.detag(plain(job, rate, adamw), ring, **options)
 
 
 def d2(job: Job, rate: float, adamw: AdamW) -> Optimizer:
