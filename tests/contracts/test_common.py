@@ -14,6 +14,7 @@ import decentral_jax as dj
 from decentral_jax._core import numbers
 from tests.support.injection import inject
 from tests.support.layouts import named, nested_vmap, primitives
+from tests.support.optax_optimizers import is_like_optax
 from tests.support.registry import ALGORITHMS
 
 WORKERS = 8
@@ -103,12 +104,9 @@ def test_dtypes_shapes_and_weak_types_are_kept(algorithm, dtype):
     for leaf in jax.tree.leaves(carry[0]):
         assert leaf.dtype == dtype
 
-    def is_optax(node):
-        return type(node).__module__.startswith("optax")
-
     # Counters are int32. States that are integrated over steps are float32.
-    for node in jax.tree.leaves(carry[1], is_leaf=is_optax):
-        assert is_optax(node) or node.dtype in (jnp.int32, jnp.float32)
+    for node in jax.tree.leaves(carry[1], is_leaf=is_like_optax):
+        assert is_like_optax(node) or node.dtype in (jnp.int32, jnp.float32)
 
 
 @pytest.mark.slow

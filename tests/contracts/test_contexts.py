@@ -34,6 +34,7 @@ from tests.support.contexts import (
     with_model_axis,
 )
 from tests.support.layouts import named, nested_vmap
+from tests.support.optax_optimizers import is_like_optax
 from tests.support.registry import ALGORITHMS
 from tests.support.subjects import (
     ORDERS,
@@ -196,10 +197,7 @@ def test_our_zeros_are_beside_the_parameters_and_can_leave_one_device(subject, p
         sharding = sharding.with_memory_kind("pinned_host")
     state = subject.make(schedule).init(jax.device_put(np.ones((6, 40)), sharding))
 
-    def is_of_optax(node):
-        return type(node).__module__.startswith("optax")
-
-    for x in jax.tree.leaves(state, is_of_optax):
+    for x in jax.tree.leaves(state, is_like_optax):
         if getattr(x, "shape", ()) == (6, 40) and not np.asarray(x).any():
             assert x.sharding == sharding
             assert x.committed == (place != "one device")

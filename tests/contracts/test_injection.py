@@ -50,6 +50,7 @@ OTHERS: dict[str, Any] = {
     "learning_rate": 0.125,
     "compressor": dj.compression.random_block(2),
     "hub_topology": dj.topology.ring(4),
+    "mask": None,
     "optimizer": optax.sgd(0.125),
     "projection": functools.partial(jax.tree.map, lambda x: jnp.clip(x, -0.5, 0.5)),
     "topology": dj.topology.torus(2, 4).lazy(0.75),

@@ -19,6 +19,7 @@ C = dj.compression
 MOST = {"arc_top_k": 70, "apam_delayed": 90}
 MOST |= dict.fromkeys(["diloco", "noloco", "diloco_fragments"], 25)
 MOST |= dict.fromkeys(["diloco_streaming", "noloco_streaming"], 25)
+MOST["worker_adamw"] = 35  # Like those of optax, this optimizer takes each leaf alone.
 MOST["send_less_flat"] = 35  # It cuts each leaf into tiles.
 MOST["send_less_flat_streaming"] = 45
 

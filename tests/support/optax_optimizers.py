@@ -10,6 +10,14 @@ import jax
 import jax.numpy as jnp
 import optax
 
+import decentral_jax as dj
+
+
+def is_like_optax(node):
+    """Whether a state is one of optax, or has their dtypes and places on purpose."""
+    is_of_optax = type(node).__module__.startswith("optax")
+    return is_of_optax or isinstance(node, dj.ScaleByWorkerAdamState)
+
 
 def _inner():
     return optax.adam(0.01)
