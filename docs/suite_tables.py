@@ -67,7 +67,8 @@ ADVICE = [
     ),
     (
         "You train for many epochs.",
-        "[D-GraB](papers/d_grab.md#with-adamw), which hardly beats reshuffling",
+        "An all-reduce that reshuffles. These figures are those of its rival, "
+        "[D-GraB](papers/d_grab.md#with-adamw).",
         "D-GraB",
     ),
 ]

@@ -260,3 +260,29 @@ def test_a_penalty_that_is_not_proportional_gets_a_warning(caplog):
     add_l1 = optax.stateless(lambda grads, params: grads + 0.1 * jnp.sign(params))
     send_less(optax.chain(add_l1, SGD)).init(jnp.ones(2))
     assert "add the decay first" in caplog.text
+
+
+@pytest.mark.slow
+def test_in_a_short_run_of_sgd_the_plain_mean_has_the_all_reduces_loss(optimized):
+    """The default rule shortens the steps, and its momentum has no time to build up."""
+    curvatures = np.geomspace(0.01, 1, 256, dtype="float32")
+    noise = np.random.default_rng(0).standard_normal((8, 100, 256), np.float32)
+    sgd = optax.sgd(optax.cosine_decay_schedule(0.05, 100), momentum=0.9)
+
+    def loss(tx):
+        def step(carry, noise):
+            x, state = carry
+            updates, state = tx.update(curvatures * x + noise / 2, state, x)
+            return (x + updates, state), None
+
+        def run(noise):
+            return dj.scan(step, (jnp.ones(256), tx.init(jnp.ones(256))), noise)[0][0]
+
+        with jax.numpy_dtype_promotion("standard"):
+            model = np.mean(jax.jit(jax.vmap(run, axis_name="workers"))(noise), 0)
+        return curvatures @ model**2
+
+    together = loss(dj.all_reduce_sgd(sgd))
+    options = {"ratio": 16, "num_steps": 100}
+    assert loss(dj.send_less(sgd, outer="mean", **options)) < 1.1 * together
+    assert loss(dj.send_less(sgd, **options)) > 1.5 * together

@@ -94,3 +94,18 @@ def test_the_table_of_advice_has_the_measured_calls(monkeypatch):
 def test_the_comparison_recommends_measured_calls(name):
     methods = dj.comparison.recommended(lambda x: calls.plain(JOB, x, dj.worker_adamw))
     assert_is_measured(name, lambda: methods[name](RATE))
+
+
+def test_the_readme_and_the_suites_page_have_the_measured_shares(monkeypatch):
+    monkeypatch.syspath_prepend(DOCS)
+    tables = importlib.import_module("suite_tables")
+    shares = []
+    for cells in map(tables.counted, ("DeTAG", "send_less")):
+        shares += [tables.median(cells), float(tables.worst(cells).share)]
+    assert re.findall(r"(\d+)%", marked("readme-shares")) == [
+        f"{x:.0f}" for x in shares
+    ]
+    different = tables.cells("suite-different-data")
+    for outer in "mean", "adaptive":
+        low, tuned = (float(x.share) for x in different if x.call.startswith(outer))
+        assert f"{low:.0f} and {tuned:.0f}%" in marked("suite-different-data")

@@ -54,7 +54,9 @@ def test_convolutions(name):
     usual = {"window_strides": (1,) * (len(images) - 2), "padding": "SAME"}
     convolve = functools.partial(lax.conv_general_dilated, **usual | options)
     traced = rewritten_after_a_check(convolve, images, kernel)
-    assert traced.lower().as_text().count("f]x[0, ") == 3  # the channels are last
+    text = traced.lower().as_text()
+    with_channels_last = text.count("f]x[0, ")
+    assert with_channels_last == text.count("stablehlo.convolution") >= 3
     assert "barrier" not in traced.lower(lowering_platforms=("cuda",)).as_text()
     if "pairs" in name:
         assert (1, 2) in [
