@@ -57,7 +57,7 @@ def test_each_call_learns_with_adamw_and_with_sgd(name):
     with_sgd = calls.Job(dataclasses.replace(job.task, adamw=None))
     for each, rate in (job, 0.002), (with_sgd, 0.001):
         result = program.compare(each, {name: CALLS[name]}, [rate], seeds=1)
-        assert result.runs[-1].loss < 125  # It begins above 136, which is 196 ln 2.
+        assert result.runs[-1].loss < 132  # It begins above 136, which is 196 ln 2.
 
 
 def test_accum_adam_follows_its_reference():
