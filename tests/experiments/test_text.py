@@ -194,7 +194,7 @@ def test_subwords_are_longer_than_characters(tmp_path):
 
 
 def test_wikitext_by_characters(tmp_path):
-    write_files(tmp_path, {"train.txt": "aab a", "test.txt": "bac"})
+    write_files(tmp_path, {"train.txt": "aab ab\n", "test.txt": "bac\n"})
     loaded = text.wikitext2_characters(tmp_path, 3)
-    assert_tokens(loaded.tokens_train, [1, 1, 0, 2, 1])
-    assert_tokens(loaded.tokens_test, [0, 1, 0])
+    assert_tokens(loaded.tokens_train, [1, 1, 2, 0, 1, 2, 0])
+    assert_tokens(loaded.tokens_test, [2, 1, 0, 0])
