@@ -162,6 +162,8 @@ def static_fields(node: Any, children: Sequence[str]) -> dict[str, Any] | None:
 
 def take_cache_of_partial() -> None:
     """Takes what `nnx.cached_partial` offers to a call; it raises if nobody does."""
-    if (nnx := sys.modules.get("flax.nnx")) is not None:
-        with nnx.update_context("decentral_jax"):
+    # Every step asks, and a context takes longer than this look at Flax's own field.
+    context = getattr(sys.modules.get("flax.nnx.graphlib"), "GRAPH_CONTEXT", None)
+    if getattr(context, "tmp_static_cache", None) is not None:
+        with sys.modules["flax.nnx"].update_context("decentral_jax"):
             pass
