@@ -102,7 +102,7 @@ def loss_fn(model, windows):
 
 def train_step(model, opt_state, windows, tx):
     """Trains one worker on one micro-batch. The model changes in place."""
-    loss, grads = nnx.value_and_grad(loss_fn)(model, windows)
+    loss, grads = nnx.compat.value_and_grad(loss_fn)(model, windows)
     params = nnx.state(model, nnx.Param)
     updates, opt_state = tx.update(grads, opt_state, params)
     nnx.update(model, optax.apply_updates(params, updates))

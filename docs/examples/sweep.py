@@ -68,7 +68,7 @@ def create(seed, tx):
 def train_step(state, images, labels, tx):
     """Trains one worker of one run on one batch."""
     model, opt_state = state
-    loss, grads = nnx.value_and_grad(loss_fn)(model, images, labels)
+    loss, grads = nnx.compat.value_and_grad(loss_fn)(model, images, labels)
     params = nnx.state(model, nnx.Param)
     updates, opt_state = tx.update(grads, opt_state, params)
     nnx.update(model, optax.apply_updates(params, updates))
