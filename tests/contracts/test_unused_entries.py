@@ -26,7 +26,7 @@ CORRECTING = {
         x, ratio=60, num_steps=None, different_data=True
     ),
 }
-# Compression leaves old values in these, by their equations. The reference says so.
+# Compression and rounding leave old values in these. The reference says so.
 STALE = {
     "beer": lambda x: dj.beer(x, RING, TOP, consensus_rate=0.3),
     "ef21": lambda x: dj.ef21(x, TOP),
