@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from experiments.pages import rows_of
 from experiments.suite.tasks import UNSEEN
+from experiments.text_table import Table
 
 DOCS = Path(__file__).resolve().parent
 MAIN = "suite-seen", "suite-unseen"
@@ -111,8 +112,7 @@ def _task(name: str) -> str:
 
 
 def _grid(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    lines = [head, ["---"] * len(head), *rows]
-    return "".join(f"| {' | '.join(line)} |\n" for line in lines)
+    return Table("", head, list(rows)).grid() + "\n"
 
 
 def advice() -> str:

@@ -132,7 +132,7 @@ def check_lockstep(
 
 def _is_counter(x: Any) -> bool:
     """Returns whether an array may count steps, or say whether one is due."""
-    return math.prod(getattr(x, "shape", [0])) == 1 and is_discrete(x.dtype)
+    return math.prod(x.shape) == 1 and is_discrete(x.dtype)
 
 
 class _Origins(Interpreter[_Origin]):

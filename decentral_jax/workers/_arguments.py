@@ -106,9 +106,8 @@ class Arguments:
 
         def has_local_rows(x):
             is_concrete = isinstance(x, jax.Array) and not isinstance(x, Tracer)
-            if not (
-                isinstance(x, np.ndarray) or (is_concrete and x.is_fully_addressable)
-            ):
+            is_local = is_concrete and x.is_fully_addressable
+            if not (is_local or isinstance(x, np.ndarray)):
                 return False
             leading = x.shape[: len(layout.shape)]
             return leading != layout.shape and leading == layout.local.shape

@@ -109,10 +109,7 @@ def in_turns(
 def _unless_idle(active: jax.Array, results: R, otherwise: PyTree) -> R:
     """Returns the results, or for an idle worker the arrays of `otherwise`."""
 
-    def is_none(x: Any) -> bool:
-        return x is None
-
-    def chosen(idle: Any, result: Any) -> Any:
+    def chosen(result: Any, idle: Any) -> Any:
         if not isinstance(idle, jax.Array):
             idle = jnp.asarray(idle, result.dtype)
         return jnp.where(active, result, idle)
@@ -121,10 +118,10 @@ def _unless_idle(active: jax.Array, results: R, otherwise: PyTree) -> R:
         if idle is None:
             return part
         # Unlike in a prefix of JAX, an array stands for only one.
-        return jax.tree.map(lambda result, x: chosen(x, result), part, idle)
+        return jax.tree.map(chosen, part, idle)
 
     try:
-        return jax.tree.map(of_part, otherwise, results, is_leaf=is_none)
+        return jax.tree.map(of_part, otherwise, results, is_leaf=lambda x: x is None)
     except ValueError as error:
         raise ValueError(
             "otherwise must be a tree like the results of fn, "
