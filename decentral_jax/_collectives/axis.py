@@ -285,4 +285,5 @@ class WorkerAxis(BoundAxis):
             mine = jnp.asarray(message.rows)[devices.index(self.mesh)]
             block = jax.tree.map(lambda b: b[mine], block)
         move = functools.partial(devices.permute, self.mesh, message.pairs)
-        return jax.tree.map(move, block)
+        # A leaf may be large on the device, and its rows in a message small.
+        return mapped_packed(move, block, self)

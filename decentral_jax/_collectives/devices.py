@@ -22,6 +22,7 @@ from jax import lax
 from jax.sharding import PartitionSpec
 
 from decentral_jax._collectives.plans import Edge
+from decentral_jax._core.jax_private import bound_axis_names
 from decentral_jax._core.numbers import PyTree, widened
 from decentral_jax._core.varying import barrier, map_groups
 
@@ -60,6 +61,14 @@ def are_split() -> bool:
     """
     mesh = jax.sharding.get_abstract_mesh()
     return set(mesh.axis_names) != set(mesh.manual_axes)
+
+
+def workers_per_device() -> int:
+    """Returns the product of the sizes of all named `vmap` axes around this code."""
+    manual = jax.sharding.get_abstract_mesh().manual_axes
+    # JAX would take a name that is a number for an axis of an array.
+    names = [name for name in bound_axis_names() if isinstance(name, str)]
+    return math.prod(lax.axis_size(name) for name in names if name not in manual)
 
 
 def saves_hops(mesh: tuple[str, ...]) -> bool:

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral_jax._collectives.axis import WorkerAxis
-from decentral_jax._collectives.packing import packed
+from decentral_jax._collectives.packing import copied_below, packed
 from decentral_jax._collectives.plans import Plan, cached_plan
 from decentral_jax._collectives.weighing import (
     DENSE_FROM,
@@ -42,8 +42,8 @@ def gossip_round(
     :math:`\sum_j W_{ij} \mathrm{decode}(x_j)` in at least float32. The result has the
     dtypes of the decoded arrays; without `decode`, those of the tree.
     """
-    # Small leaves travel together.
-    arrays, unpack = packed(tree, axis)
+    # Small leaves are sent and weighed together.
+    arrays, unpack = packed(tree, axis, copied_below())
     plans = [cached_plan(matrix, axis.num_devices) for matrix in matrices]
     received = send(arrays, plans, axis, step)
     if decode is None:

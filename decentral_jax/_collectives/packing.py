@@ -14,7 +14,7 @@ import numpy as np
 from jax import lax
 
 from decentral_jax._collectives.binding import BoundAxis
-from decentral_jax._collectives.devices import are_split
+from decentral_jax._collectives.devices import are_split, workers_per_device
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.varying import varying_axes
 
@@ -31,8 +31,17 @@ MANY, SMALL_BYTES = 16, 1 << 14
 BLOCK = 64
 
 
+def copied_below(most: float = math.inf) -> float:
+    """Returns the bytes of a worker's leaf from which on a copy of it does not pay.
+
+    A device copies the leaves of all its workers. In gossip, XLA also copies a joined
+    array once more for each neighbor, whereas it reads a single leaf in its place.
+    """
+    return min(most, BUCKET_BYTES / workers_per_device())
+
+
 def packed(
-    tree: PyTree, axis: BoundAxis | None, alone_from: float = BUCKET_BYTES
+    tree: PyTree, axis: BoundAxis | None, alone_from: float
 ) -> tuple[list[jax.Array], Callable[[Sequence[jax.Array]], PyTree]]:
     """Packs the leaves of a tree into fewer arrays.
 
@@ -44,7 +53,7 @@ def packed(
     leaves, structure = jax.tree.flatten(tree)
     leaves = [*map(jnp.asarray, leaves)] if axis is None else axis.varying(leaves)
     if axis is not None and axis.num_devices == 1:
-        alone_from = SMALL_BYTES if len(leaves) >= MANY else 0
+        alone_from = copied_below(SMALL_BYTES) if len(leaves) >= MANY else 0
     if are_split():
         alone_from = 0
     arrays, split = joined(leaves, alone_from)
@@ -183,9 +192,10 @@ def stacked(
         types = tuple((x.shape, x.dtype, varying_axes(x)) for x in arrays)
         groups.setdefault(types, []).append(i)
     members: list[list[int]] = []
+    small = 0 if are_split() else copied_below(SMALL_BYTES)
     for types, group in groups.items():
         size = max(math.prod(shape) * dtype.itemsize for shape, dtype, _ in types)
-        together = len(group) >= MANY and 0 < size < SMALL_BYTES and not are_split()
+        together = len(group) >= MANY and 0 < size < small
         members += [group] if together else [[i] for i in group]
     members.sort()  # by their first arrays: if none are stacked, the order stays
 

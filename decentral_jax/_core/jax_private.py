@@ -46,7 +46,10 @@ at_top_level = _find("_src.core", "trace_state_clean") or (lambda: not inside_ji
 
 
 def bound_axis_names() -> list[object]:
-    """Returns the names of all bound axes, for a message; none if JAX does not tell."""
+    """Returns the names of all bound axes; none if JAX does not tell.
+
+    So no result may depend on them, but a message or the speed may.
+    """
     return (_find("extend.core", "unsafe_get_axis_names_DO_NOT_USE") or list)()
 
 

@@ -7,7 +7,9 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from decentral_jax._collectives import packing
+from benchmarks.speed import growth
+from benchmarks.support.recommended import Job
+from decentral_jax._collectives import packing, sequencing
 from tests.support.compressors import PAYLOADS
 from tests.support.layouts import named, nested_vmap
 from tests.support.registry import ALGORITHMS
@@ -176,3 +178,57 @@ def test_many_small_arrays_are_concatenated_in_blocks():
     assert found
     assert max(found) <= packing.BLOCK
     np.testing.assert_array_equal(joined(leaves), np.repeat(np.arange(300.0), 6))
+
+
+def temporary_copies(tx, workers, shapes):
+    """The temporary memory of a step, in copies of the models on a device."""
+
+    def of_all(x):
+        shape = (*workers.shape, *x.shape)
+        return x.update(shape=shape, sharding=workers.sharding)
+
+    params = [jax.ShapeDtypeStruct(shape, jnp.float32) for shape in shapes]
+    scale = jax.ShapeDtypeStruct((), jnp.float32)
+    given = jax.tree.map(of_all, ((params, jax.eval_shape(tx.init, params)), scale))
+    compiled = workers.spmd(lambda *args: step(tx, *args), 0).lower(*given).compile()
+    nbytes = sum(4 * np.prod(x.sharding.shard_shape(x.shape)) for x in given[0][0])
+    return compiled.memory_analysis().temp_size_in_bytes / nbytes
+
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("devices", [1, 8])
+@pytest.mark.parametrize("leaves", [2, 20])
+@pytest.mark.parametrize("name", ["DeTAG", "D2", "DEF-A", "master", "MLL-SGD"])
+@pytest.mark.usefixtures("standard_promotion")
+def test_small_leaves_of_many_workers_are_not_copied(name, leaves, devices, monkeypatch):
+    """Together, those of a device are large, and cost as much as large leaves."""
+    # Large leaves would also take turns, which small messages are not worth.
+    monkeypatch.setattr(sequencing, "MOST_GROUPS", 1)
+    call, job = growth.MEASURED[name], Job(100 * devices)
+    workers = dj.Workers(call.shape(job), devices=jax.devices()[:devices])
+    tx = call.make(job)
+    small, large = (
+        temporary_copies(tx, workers, [(size,)] * leaves) for size in (3000, 1 << 18)
+    )
+    assert small < large + 0.5
+
+
+@pytest.mark.parametrize("leaves", [2, 20])
+def test_small_leaves_of_many_workers_share_their_messages(leaves):
+    ring, workers = dj.topology.ring(800), dj.Workers(800)
+    rng = np.random.default_rng(0)
+    sizes = [3000] * leaves + [3, 5]
+    tree = [rng.random((800, size), np.float32) for size in sizes]
+    mix = workers.spmd(lambda x: dj.mix(x, ring))
+    cost = dj.communication_cost(mix, tree)
+    assert (cost.count, cost.bytes_sent) == (2, 2 * 4 * sum(sizes))
+    for mixed, x in zip(mix(tree), tree, strict=True):
+        expected = (np.roll(x, 1, 0) + x + np.roll(x, -1, 0)) / 3
+        np.testing.assert_allclose(mixed, expected, rtol=1e-6)
+
+
+@pytest.mark.parametrize("name", [0, ("a", "b")], ids=str)
+def test_a_sweep_around_the_workers_may_have_any_name(name):
+    mix = jax.vmap(lambda x: dj.mix(x, dj.topology.ring(4)), axis_name="workers")
+    x = jnp.arange(8.0).reshape(2, 4)
+    np.testing.assert_allclose(jax.vmap(mix, axis_name=name)(x), jax.vmap(mix)(x))
