@@ -21,9 +21,10 @@ from experiments.support import command
 from experiments.support.tables import print_table
 
 DEVICES = 8
-SHAPES = [(64, 32), (32,), (32, 10), (10,)]
 PERIOD = 4  # steps after which all these calls repeat
-MEASURED = PAPERS | {
+MEASURED = {
+    "all-reduce": Call(lambda job: job.clipped(dj.all_reduce_sgd(job.adamw()))),
+    **PAPERS,
     "DeTAG": Call(functools.partial(detag, rounds=4)),
     "D2": CALLS["D2"],
     "DeTAG, default rounds": PAPERS["DeTAG"],
@@ -38,10 +39,11 @@ class Run(NamedTuple):
     nbytes: int  # on one device
 
 
-def prepared(call: Call, job: Job) -> Run:
-    """Builds a call, and compiles its step."""
+def prepared(call: Call, job: Job, width: int) -> Run:
+    """Builds a call, and compiles its step for a perceptron with one hidden layer."""
     workers, tx = dj.Workers(call.shape(job)), call.make(job)
-    params = [np.ones(shape, np.float32) for shape in SHAPES]
+    shapes = [(64, width), (width,), (width, 10), (10,)]
+    params = [np.ones(shape, np.float32) for shape in shapes]
     state = workers.replicate((params, jax.jit(tx.init)(params)))
     shape = *workers.shape, call.microbatches
     numbers = np.random.default_rng(0).random(shape, np.float32)
@@ -55,7 +57,7 @@ def prepared(call: Call, job: Job) -> Run:
     return Run(advance, seconds, nbytes)
 
 
-def factors(call: Call, workers: int, repeats: int) -> list[float]:
+def factors(call: Call, workers: int, width: int, repeats: int) -> list[float]:
     """Returns those of building, compiling, a step, and its memory."""
 
     def factor(variants: dict[str, Callable[[], Any]]) -> float:
@@ -64,7 +66,7 @@ def factors(call: Call, workers: int, repeats: int) -> list[float]:
 
     jobs = {"few": Job(workers), "many": Job(10 * workers)}
     building = factor({k: functools.partial(call.make, x) for k, x in jobs.items()})
-    few, many = (prepared(call, job) for job in jobs.values())
+    few, many = (prepared(call, job, width) for job in jobs.values())
     compiling = many.seconds_to_compile / few.seconds_to_compile
     stepping = factor({"few": few.advance, "many": many.advance})
     return [building, compiling, stepping, many.nbytes / few.nbytes]
@@ -74,6 +76,7 @@ def main() -> None:
     """Runs the benchmark and prints the results."""
     parser = command.parser(__doc__)
     parser.add_argument("--workers", type=int, default=400, help="the smaller number")
+    parser.add_argument("--width", type=int, default=32, help="of the hidden layer")
     parser.add_argument("--repeats", type=int, default=9)
     parser.add_argument(
         "--calls", nargs="+", choices=MEASURED, default=[*MEASURED][:-1]
@@ -82,7 +85,7 @@ def main() -> None:
     jax.config.update("jax_num_cpu_devices", DEVICES)
 
     def row(name: str) -> list[str]:
-        found = factors(MEASURED[name], options.workers, options.repeats)
+        found = factors(MEASURED[name], options.workers, options.width, options.repeats)
         return [name, *(f"{x:.1f}" for x in found)]
 
     title = f"From {options.workers:,} to {10 * options.workers:,} workers"

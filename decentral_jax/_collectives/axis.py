@@ -141,9 +141,9 @@ class WorkerAxis(BoundAxis):
                 y = lax.psum(wide(x) / self.size, self.virtual)
             rows = devices.gather(self.mesh, y.reshape(-1)).reshape(2, *x.shape)
             return self.varying((wide(rows) / (1 if self.virtual else 2)).sum(0))
-        return self._joined(self._mean_of_part(x), x.shape)
+        return self.joined(self._mean_of_part(x), x.shape)
 
-    def _joined(self, part: jax.Array, shape: tuple[int, ...]) -> jax.Array:
+    def joined(self, part: jax.Array, shape: tuple[int, ...]) -> jax.Array:
         """Returns an array of which each device has a part, with padding at the end."""
         whole = devices.gather(self.mesh, part) if self.num_devices > 1 else part
         return self.varying(whole[: math.prod(shape)].reshape(shape))
@@ -222,7 +222,7 @@ class WorkerAxis(BoundAxis):
         part = devices.summed(
             lambda x: lax.psum_scatter(x, self.mesh, tiled=True), flat
         )
-        return self._joined(fn(part), y.shape)
+        return self.joined(fn(part), y.shape)
 
     # All workers' arrays
 

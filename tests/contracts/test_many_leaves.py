@@ -200,7 +200,9 @@ def temporary_copies(tx, workers, shapes):
 @pytest.mark.parametrize("leaves", [2, 20])
 @pytest.mark.parametrize("name", ["DeTAG", "D2", "DEF-A", "master", "MLL-SGD"])
 @pytest.mark.usefixtures("standard_promotion")
-def test_small_leaves_of_many_workers_are_not_copied(name, leaves, devices, monkeypatch):
+def test_small_leaves_of_many_workers_are_not_copied(
+    name, leaves, devices, monkeypatch
+):
     """Together, those of a device are large, and cost as much as large leaves."""
     # Large leaves would also take turns, which small messages are not worth.
     monkeypatch.setattr(sequencing, "MOST_GROUPS", 1)

@@ -129,10 +129,11 @@ def test_d2_needs_no_eigenvalues_of_a_lazy_graph(monkeypatch):
 
 
 @pytest.mark.slow
-def test_d_grab_grows_with_the_workers():
+@pytest.mark.parametrize("size", [20, 1200, 2400])
+def test_d_grab_grows_with_the_workers(size):
     def costs(n):
         workers, tx = dj.Workers(n), optax.chain(dj.d_grab(100, n), optax.sgd(0.1))
-        params, grads = (jax.ShapeDtypeStruct((*x, 2400), "float32") for x in ([], [2]))
+        params, grads = (jax.ShapeDtypeStruct((*x, size), "float32") for x in ([], [2]))
         arguments = jax.tree.map(
             lambda x: x.update(shape=(n, *x.shape), sharding=workers.sharding),
             (grads, jax.eval_shape(tx.init, params), params),
@@ -141,7 +142,31 @@ def test_d_grab_grows_with_the_workers():
         memory = compiled.memory_analysis()
         return memory.argument_size_in_bytes + memory.temp_size_in_bytes
 
-    assert costs(4000) < 15 * costs(400)
+    assert costs(4000) < 12 * costs(400)
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("num_devices", [1, 2, 4])
+@pytest.mark.parametrize("name", ["d_grab", "kernel_halving"])
+def test_orders_of_more_workers_than_parameters(name, num_devices):
+    """Zeros for further parameters change neither the order nor the running sum."""
+    n, size = 24, 5
+    workers = dj.Workers(n, devices=jax.devices()[:num_devices])
+    grads = np.random.default_rng(0).normal(size=(3, n, 4, size)).astype("float32")
+
+    def run(grads):
+        tx = (
+            dj.d_grab(12, n) if name == "d_grab" else dj.kernel_halving(12, n, epochs=2)
+        )
+        state = workers.replicate(tx.init(jnp.zeros(grads.shape[-1])))
+        step = workers.spmd(lambda state, x: tx.update(x, state)[1])
+        for x in [*grads, *grads[:2]]:
+            state = step(state, x)
+        return state
+
+    padded = np.pad(grads, [(0, 0)] * 3 + [(0, n - size)])
+    close = functools.partial(np.testing.assert_allclose, atol=1e-5)
+    jax.tree.map(close, run(grads), run(padded))
 
 
 def test_joining_leaves_for_a_gpu_changes_no_result(monkeypatch):

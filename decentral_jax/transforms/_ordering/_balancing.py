@@ -215,12 +215,16 @@ def balance_here(
     pairs: Leaves, running: jax.Array, complete: jax.Array, axis: WorkerAxis
 ) -> tuple[jax.Array, jax.Array]:
     """Balances the pairs of workers on one device; each has a slice of the sum."""
-    n, size = axis.size, sum(x.shape[-1] for x in pairs)
+    size = sum(x.shape[-1] for x in pairs)
     sums = axis.gather(running).reshape(-1)[:size]
     signs, sums = _balance_gathered(pairs, sums, complete, axis)
-    # Cut the sum into n slices again, and keep this worker's slice.
-    sums = jnp.pad(sums, (0, n * running.size - size)).reshape(n, -1)
-    return signs, sums[axis.index]
+    return signs, _own_slice(sums, running, axis)
+
+
+def _own_slice(whole: jax.Array, like: jax.Array, axis: WorkerAxis) -> jax.Array:
+    """Cuts the whole sum into one slice per worker, and returns this worker's."""
+    whole = jnp.pad(whole, (0, axis.size * like.size - whole.size))
+    return whole.reshape(axis.size, -1)[axis.index]
 
 
 def balance_gathered(
@@ -293,19 +297,34 @@ def balance_apart(
     # Cut the differences into one slice per device, and exchange them:
     # [num_devices, P, width] -> [n, P, width].
     x = joined([_differences(x, 1) for x in pairs], dtype)
-    x = jnp.pad(x, ((0, 0), (0, n * running.size - x.shape[-1])))
+    held, own_part = _slice_of_device(running, x.shape[-1], axis)
+    x = jnp.pad(x, ((0, 0), (0, axis.num_devices * held.size - x.shape[-1])))
     sent = jnp.moveaxis(x.reshape(count, axis.num_devices, -1), 1, 0)
     received = axis.to_devices(sent)
     vectors = received.reshape(n * count, -1).astype(running.dtype)
-    held = axis.of_device(running).reshape(-1)
     # Rows are ordered by worker, but vectors are balanced by pair.
     sequence = np.arange(n * count, dtype=np.int32).reshape(n, count).T.reshape(-1)
     counts = jnp.repeat(axis.unvmap(complete), n)
     balance_slices = _at_once if n * count <= MOST_AT_ONCE else _in_blocks
     signs, held = balance_slices(vectors, held, sequence, counts, limits, axis)
-    # Split this device's slice of the sum among its workers.
-    running = held.reshape(axis.num_virtual, -1)[worker % axis.num_virtual]
-    return signs.reshape(count, n)[:, worker], running
+    return signs.reshape(count, n)[:, worker], own_part(held)
+
+
+def _slice_of_device(
+    running: jax.Array, size: int, axis: WorkerAxis
+) -> tuple[jax.Array, Callable[[jax.Array], jax.Array]]:
+    """Returns a device's slice of the sum, and how a worker gets its part of one."""
+    held, length = axis.of_device(running).reshape(-1), -(-size // axis.num_devices)
+    if held.size <= 2 * length:
+        number = axis.index % axis.num_virtual
+        return held, lambda held: held.reshape(axis.num_virtual, -1)[number]
+
+    # There are far more workers than entries, so most workers hold only padding.
+    # Cut the sum anew, or the vectors would grow with the workers, too.
+    whole = axis.gather(running).reshape(-1)[: axis.num_devices * length]
+    device = devices.index(axis.mesh) if axis.mesh else 0
+    held = whole.reshape(axis.num_devices, length)[device]
+    return held, lambda held: _own_slice(axis.joined(held, (size,)), running, axis)
 
 
 def _at_once(
