@@ -66,14 +66,14 @@ def tracking_with_local_steps(
         **extra_args: Any,
     ) -> tuple[optax.Updates, LocalDetagState]:
         # After a phase without own gradients, the tracker is the old correction.
-        leftovers = are_leftovers(
-            updates, state.tracker, state.correction, updates, wire_dtype
-        )
+        def leftovers(gradients: PyTree) -> PyTree:
+            trackers = state.tracker, state.correction
+            return are_leftovers(gradients, *trackers, updates, wire_dtype)
+
         # The correction comes before the optimizer, so that Adam's moments are those
         # of the mean gradient.
-        corrected = jax.tree.map(
-            lambda g, c: wide(g) + c, updates, without(leftovers, state.correction)
-        )
+        used = without(leftovers(updates), state.correction)
+        corrected = jax.tree.map(lambda g, c: wide(g) + c, updates, used)
         step, inner_state = inner.update(corrected, state.inner, params, **extra_args)
         step = jax.tree.map(wide, step)
         axis = WorkerAxis.bind(axis_name)
@@ -83,7 +83,8 @@ def tracking_with_local_steps(
             *(state.tracker, corrected),
         )
         # A leftover has its value for the whole phase at once, and so stays one.
-        tracker = jax.tree.map(jnp.where, leftovers, state.correction, tracker)
+        # Its corrected gradient is 0, too; asking that frees the given one's memory.
+        tracker = jax.tree.map(jnp.where, leftovers(corrected), state.correction, tracker)
 
         # A leaf is either a step, with its parameter, or a tracker, with its
         # correction. So x + step exists only while its group is mixed.
