@@ -5,12 +5,14 @@ decentral_jax.launch --processes 8 tests/support/one_process.py float32`. With t
 workers per process: `--processes 4 --devices 2`.
 """
 
+import json
 import sys
 
+import numpy as np
 import pytest
 
 from decentral_jax import launch
-from tests.support import inner_program
+from tests.support import inner_program, ordered_nnx_program
 from tests.support.launched import output_of_two_processes, python_command
 from tests.support.paths import SUPPORT
 
@@ -51,6 +53,22 @@ def test_workers_whose_devices_belong_to_several_processes(capfd):
     assert ended == 0, error[-3000:]
     expected = f"weights {inner_program.run().round(4).tolist()}"
     assert sorted(out.splitlines()) == [f"[{i}] {expected}" for i in range(4)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("processes", [2, 4])
+def test_d_grab_on_a_split_nnx_model(processes, capfd):
+    command = [sys.executable, str(SUPPORT / "ordered_nnx_program.py")]
+    ended = launch.run(command, processes=processes, devices=4 // processes)
+    out, error = capfd.readouterr()
+    assert ended == 0, error[-3000:]
+    orders, weights = ordered_nnx_program.run(is_split=False)
+    assert orders[0] != orders[1]
+    assert len(out.splitlines()) == processes
+    for line in out.splitlines():
+        found = json.loads(line.partition(" ")[2])
+        assert found[0] == orders
+        np.testing.assert_allclose(found[1], weights, atol=1e-5)
 
 
 @pytest.mark.slow
