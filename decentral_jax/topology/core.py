@@ -294,6 +294,16 @@ def circulant(row: np.ndarray, name: str) -> Topology:
     return topology
 
 
+def has_eigenvalue_below(topology: Topology, bound: float) -> bool:
+    """Returns whether the real part of some eigenvalue is below a bound."""
+    # Those of a full matrix take cubic time, so try Gershgorin's bound first.
+    if FIRST_ROW not in vars(topology):
+        matrix = topology.matrix
+        if (2 * matrix.diagonal() - abs(matrix).sum(1)).min() > bound:
+            return False
+    return bool(np.real(topology.eigenvalues).min() < bound)
+
+
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class TopologySchedule:
     """A time-varying topology: round `t` uses `topologies[t % len(topologies)]`.

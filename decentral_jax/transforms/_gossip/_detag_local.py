@@ -84,7 +84,9 @@ def tracking_with_local_steps(
         )
         # A leftover has its value for the whole phase at once, and so stays one.
         # Its corrected gradient is 0, too; asking that frees the given one's memory.
-        tracker = jax.tree.map(jnp.where, leftovers(corrected), state.correction, tracker)
+        tracker = jax.tree.map(
+            jnp.where, leftovers(corrected), state.correction, tracker
+        )
 
         # A leaf is either a step, with its parameter, or a tracker, with its
         # correction. So x + step exists only while its group is mixed.

@@ -31,6 +31,7 @@ from decentral_jax._core.numbers import (
 from decentral_jax._core.states import covered
 from decentral_jax.mixing import average, mix
 from decentral_jax.topology import AnyTopology, Topology, check_topology
+from decentral_jax.topology.core import has_eigenvalue_below
 from decentral_jax.transforms._base._checked import checked
 
 __all__ = ["ExactDiffusionState", "GossipState", "exact_diffusion", "gossip"]
@@ -289,16 +290,11 @@ def exact_diffusion(
 def _averages_exactly(topology: Topology, order: Order) -> bool:
     """Checks a topology for `exact_diffusion`, and returns whether it averages."""
     check_topology(topology, symmetric=True, static=True)
-    # Eigenvalues that are not known yet take cubic time, so try Gershgorin's bound.
-    if "eigenvalues" not in vars(topology):
-        matrix = topology.matrix
-        if (2 * matrix.diagonal() - abs(matrix).sum(1)).min() > -1 / 3 + 1e-9:
-            return topology.averages_exactly
-    lowest = float(np.real(topology.eigenvalues).min())
     # An even ring with equal weights has -1/3. There, any curvature makes D2 stable,
     # and the other order unstable.
     margin = -1e-9 if order == "adapt_then_combine" else 1e-9
-    if lowest < -1 / 3 + margin:
+    if has_eigenvalue_below(topology, -1 / 3 + margin):
+        lowest = float(np.real(topology.eigenvalues).min())
         kappa = 1 / (1 - lowest)  # raises the smallest eigenvalue to 0
         raise ValueError(
             "topology must have a smallest eigenvalue above -1/3 (D2 diverges "
