@@ -68,7 +68,9 @@ def workers_per_device() -> int:
     manual = jax.sharding.get_abstract_mesh().manual_axes
     # JAX would take a name that is a number for an axis of an array.
     names = [name for name in bound_axis_names() if isinstance(name, str)]
-    return math.prod(lax.axis_size(name) for name in names if name not in manual)
+    sizes = [lax.axis_size(name) for name in names if name not in manual]
+    # A sweep may be empty, or have a symbolic size for `jax.export`.
+    return math.prod(size for size in sizes if isinstance(size, int) and size > 0)
 
 
 def saves_hops(mesh: tuple[str, ...]) -> bool:

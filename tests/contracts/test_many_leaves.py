@@ -234,3 +234,12 @@ def test_a_sweep_around_the_workers_may_have_any_name(name):
     mix = jax.vmap(lambda x: dj.mix(x, dj.topology.ring(4)), axis_name="workers")
     x = jnp.arange(8.0).reshape(2, 4)
     np.testing.assert_allclose(jax.vmap(mix, axis_name=name)(x), jax.vmap(mix)(x))
+
+
+def test_a_sweep_may_be_empty_or_have_a_symbolic_size():
+    mix = jax.vmap(lambda x: dj.mix(x, dj.topology.ring(4)), axis_name="workers")
+    sweep = jax.jit(jax.vmap(mix, axis_name="runs"))
+    assert sweep(jnp.ones((0, 4))).shape == (0, 4)
+    like = jax.ShapeDtypeStruct(jax.export.symbolic_shape("runs, 4"), jnp.float32)
+    x = jnp.arange(12.0).reshape(3, 4)
+    np.testing.assert_allclose(jax.export.export(sweep)(like).call(x), sweep(x))
