@@ -22,7 +22,7 @@ from jax import lax
 from jax.sharding import PartitionSpec
 
 from decentral_jax._collectives.plans import Edge
-from decentral_jax._core.jax_private import bound_axis_names
+from decentral_jax._core.jax_private import bound_axis_sizes
 from decentral_jax._core.numbers import PyTree, widened
 from decentral_jax._core.varying import barrier, map_groups
 
@@ -66,9 +66,7 @@ def are_split() -> bool:
 def workers_per_device() -> int:
     """Returns the product of the sizes of all named `vmap` axes around this code."""
     manual = jax.sharding.get_abstract_mesh().manual_axes
-    # JAX would take a name that is a number for an axis of an array.
-    names = [name for name in bound_axis_names() if isinstance(name, str)]
-    sizes = [lax.axis_size(name) for name in names if name not in manual]
+    sizes = [size for name, size in bound_axis_sizes().items() if name not in manual]
     # A sweep may be empty, or have a symbolic size for `jax.export`.
     return math.prod(size for size in sizes if isinstance(size, int) and size > 0)
 

@@ -46,11 +46,16 @@ at_top_level = _find("_src.core", "trace_state_clean") or (lambda: not inside_ji
 
 
 def bound_axis_names() -> list[object]:
-    """Returns the names of all bound axes; none if JAX does not tell.
-
-    So no result may depend on them, but a message or the speed may.
-    """
+    """Returns the names of all bound axes, for a message; none if JAX does not tell."""
     return (_find("extend.core", "unsafe_get_axis_names_DO_NOT_USE") or list)()
+
+
+def bound_axis_sizes() -> dict[object, Any]:
+    """Returns those of all bound axes, to choose a fast form; none if JAX hides them.
+
+    `lax.axis_size` would fail for a symbolic size, and for a name that is a number.
+    """
+    return _find("_src.core", "trace_ctx.axis_env.axis_sizes") or {}
 
 
 def is_in_split_vmap() -> bool:

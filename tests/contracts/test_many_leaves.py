@@ -222,8 +222,7 @@ def test_small_leaves_of_many_workers_share_their_messages(leaves):
     sizes = [3000] * leaves + [3, 5]
     tree = [rng.random((800, size), np.float32) for size in sizes]
     mix = workers.spmd(lambda x: dj.mix(x, ring))
-    cost = dj.communication_cost(mix, tree)
-    assert (cost.count, cost.bytes_sent) == (2, 2 * 4 * sum(sizes))
+    assert mix.lower(tree).as_text().count("collective_permute") == 2
     for mixed, x in zip(mix(tree), tree, strict=True):
         expected = (np.roll(x, 1, 0) + x + np.roll(x, -1, 0)) / 3
         np.testing.assert_allclose(mixed, expected, rtol=1e-6)

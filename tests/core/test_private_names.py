@@ -27,6 +27,7 @@ def test_each_has_a_fallback(monkeypatch):
     assert not jax_private.has_started()
     assert not jax_private.is_in_cluster_beside_kubernetes()
     assert jax_private.bound_axis_names() == []
+    assert jax_private.bound_axis_sizes() == {}
     assert jax_private.checkify_rules() is None
     with jax_private.gloo_on("127.0.0.1"):
         jax_private.skip_shutdown()
