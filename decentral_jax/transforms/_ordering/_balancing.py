@@ -315,11 +315,11 @@ def _slice_of_device(
 ) -> tuple[jax.Array, Callable[[jax.Array], jax.Array]]:
     """Returns a device's slice of the sum, and how a worker gets its part of one."""
     held, length = axis.of_device(running).reshape(-1), -(-size // axis.num_devices)
-    if held.size <= 2 * length:
+    if held.size <= 1.5 * length:
         number = axis.index % axis.num_virtual
         return held, lambda held: held.reshape(axis.num_virtual, -1)[number]
 
-    # There are far more workers than entries, so most workers hold only padding.
+    # Few entries for so many workers: over a third of their slices is padding.
     # Cut the sum anew, or the vectors would grow with the workers, too.
     whole = axis.gather(running).reshape(-1)[: axis.num_devices * length]
     device = devices.index(axis.mesh) if axis.mesh else 0
