@@ -156,3 +156,16 @@ def test_a_tiny_gradient_of_one_worker_moves_all(name):
     calls = 2 if name == "detag" else 1
     speed = calls * (models[:, 200] - models[:, 400]) / 200
     assert (speed > 0.2e-6).all()
+
+
+def test_a_gradient_that_cancels_a_resting_correction_is_no_leftover():
+    tx, params = CORRECTING["detag_local_steps"](optax.sgd(1.0)), jnp.zeros(1)
+    tiny = jnp.full(1, 2.0**-20)
+
+    def tracker_after(gradient):
+        state = tx.init(params)._replace(correction=tiny, tracker=tiny)
+        return tx.update(gradient, state, params)[1].tracker
+
+    gradients = jnp.stack([-tiny, -tiny, 0 * tiny, 0 * tiny])
+    trackers = jax.vmap(tracker_after, axis_name="workers")(gradients)
+    np.testing.assert_array_equal(trackers, [0 * tiny, 0 * tiny, tiny, tiny])

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import optax
 
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
+from decentral_jax._collectives.devices import computed_before_use
 from decentral_jax._collectives.gossip import accelerated_rounds
 from decentral_jax._collectives.sequencing import in_groups
 from decentral_jax._core.numbers import PyTree, advance, wide, wide_zeros
@@ -66,16 +67,14 @@ def tracking_with_local_steps(
         **extra_args: Any,
     ) -> tuple[optax.Updates, LocalDetagState]:
         # After a phase without own gradients, the tracker is the old correction.
-        def leftovers(gradients: PyTree) -> PyTree:
-            trackers = state.tracker, state.correction
-            return are_leftovers(gradients, *trackers, updates, wire_dtype)
-
+        leftovers = are_leftovers(
+            updates, state.tracker, state.correction, updates, wire_dtype
+        )
         # The correction comes before the optimizer, so that Adam's moments are those
         # of the mean gradient.
-        used = without(leftovers(updates), state.correction)
-        corrected = jax.tree.map(lambda g, c: wide(g) + c, updates, used)
-        step, inner_state = inner.update(corrected, state.inner, params, **extra_args)
-        step = jax.tree.map(wide, step)
+        corrected = jax.tree.map(
+            lambda g, c: wide(g) + c, updates, without(leftovers, state.correction)
+        )
         axis = WorkerAxis.bind(axis_name)
         begins = axis.unvmap(state.count) % local_steps == 0
         tracker = jax.tree.map(
@@ -83,10 +82,11 @@ def tracking_with_local_steps(
             *(state.tracker, corrected),
         )
         # A leftover has its value for the whole phase at once, and so stays one.
-        # Its corrected gradient is 0, too; asking that frees the given one's memory.
-        tracker = jax.tree.map(
-            jnp.where, leftovers(corrected), state.correction, tracker
-        )
+        tracker = jax.tree.map(jnp.where, leftovers, state.correction, tracker)
+        # Otherwise, a GPU would keep the gradients beside the corrected ones.
+        corrected, tracker = computed_before_use((corrected, tracker))
+        step, inner_state = inner.update(corrected, state.inner, params, **extra_args)
+        step = jax.tree.map(wide, step)
 
         # A leaf is either a step, with its parameter, or a tracker, with its
         # correction. So x + step exists only while its group is mixed.
