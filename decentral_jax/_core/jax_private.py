@@ -51,7 +51,7 @@ def bound_axis_names() -> list[object]:
 
 
 def bound_axis_sizes() -> dict[object, Any]:
-    """Returns those of all bound axes, to choose a fast form; none if JAX hides them.
+    """Returns the size of each bound axis, by name; none if JAX does not tell.
 
     `lax.axis_size` would fail for a symbolic size, and for a name that is a number.
     """

@@ -13,6 +13,7 @@ from decentral_jax._collectives import packing, sequencing
 from tests.support.compressors import PAYLOADS
 from tests.support.layouts import named, nested_vmap
 from tests.support.registry import ALGORITHMS
+from tests.support.workers import workers_on
 
 C = dj.compression
 # Equations of an update per leaf. These compressors treat each matrix by itself, outer
@@ -207,7 +208,7 @@ def test_small_leaves_of_many_workers_are_not_copied(
     # Large leaves would also take turns, which small messages are not worth.
     monkeypatch.setattr(sequencing, "MOST_GROUPS", 1)
     call, job = growth.MEASURED[name], Job(100 * devices)
-    workers = dj.Workers(call.shape(job), devices=jax.devices()[:devices])
+    workers = workers_on(devices, call.shape(job))
     tx = call.make(job)
     small, large = (
         temporary_copies(tx, workers, [(size,)] * leaves) for size in (3000, 1 << 18)

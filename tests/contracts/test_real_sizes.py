@@ -15,6 +15,7 @@ from decentral_jax._collectives import devices, sequencing
 from decentral_jax._jaxpr_analysis.jaxprs import inner_programs, on_abstract_devices
 from decentral_jax.compression import _bidirectional, _selection
 from tests.support.registry import ALGORITHMS
+from tests.support.workers import workers_on
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -151,7 +152,7 @@ def test_d_grab_grows_with_the_workers(size):
 def test_orders_of_more_workers_than_parameters(name, num_devices):
     """Zeros for further parameters change neither the order nor the running sum."""
     n, size = 24, 5
-    workers = dj.Workers(n, devices=jax.devices()[:num_devices])
+    workers = workers_on(num_devices, n)
     grads = np.random.default_rng(0).normal(size=(3, n, 4, size)).astype("float32")
 
     def run(grads):

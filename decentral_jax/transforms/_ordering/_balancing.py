@@ -314,7 +314,8 @@ def _slice_of_device(
     running: jax.Array, size: int, axis: WorkerAxis
 ) -> tuple[jax.Array, Callable[[jax.Array], jax.Array]]:
     """Returns a device's slice of the sum, and how a worker gets its part of one."""
-    held, length = axis.of_device(running).reshape(-1), -(-size // axis.num_devices)
+    held = axis.of_device(running).reshape(-1)
+    length = -(-size // axis.num_devices)  # of a slice without the workers' padding
     if held.size <= 1.5 * length:
         number = axis.index % axis.num_virtual
         return held, lambda held: held.reshape(axis.num_virtual, -1)[number]
