@@ -49,6 +49,7 @@ import importlib
 from typing import Any
 
 from decentral_jax import (
+    _old_pickles,
     algorithms,
     comparison,
     compression,
@@ -57,9 +58,7 @@ from decentral_jax import (
     transforms,
 )
 from decentral_jax._collectives.model_axes import mesh_axes
-from decentral_jax._core.moved import keep_old_paths
 from decentral_jax._core.version import __version__ as __version__
-from decentral_jax._core.wording import fail
 from decentral_jax.algorithms import *
 from decentral_jax.communication import (
     Collective,
@@ -119,7 +118,8 @@ __all__ += algorithms.__all__
 __all__ += transforms.__all__
 __all__.remove("d_grab")  # Both have it.
 
-keep_old_paths()
+_old_pickles.install()
+
 
 # Modules that many programs do not need, imported at their first use.
 _LATER = (
@@ -140,12 +140,7 @@ def __dir__() -> list[str]:
 
 
 def __getattr__(name: str) -> Any:
-    """Imports a module at its first use, or suggests names for an unknown name."""
+    """Imports a module at its first use."""
     if name in _LATER:
         return importlib.import_module(f"decentral_jax.{name}")
-    within = (
-        f"{module}.{inner}"
-        for module in ("compression", "topology", "traces")
-        for inner in globals()[module].__all__
-    )
-    fail(__name__, name, [*__all__, *_LATER, *within])
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -17,11 +17,10 @@ from numpy.typing import ArrayLike
 from decentral_jax._core.bounded_json import GIB, KIB, LimitError, check_size
 from decentral_jax._core.bounded_npz import open_npz
 from decentral_jax._core.checks import check_int, check_unmasked
-from decentral_jax._core.wording import later_format, suggest_names
+from decentral_jax._core.wording import later_format
 
 __all__ = ["Trace", "from_speeds", "load", "round_robin", "uniform_delay"]
 
-suggest_names(__name__)
 
 _FORMAT = 1  # of the files; those without a number have format 1
 _MAX_BYTES = 2 * GIB  # after decompression

@@ -118,8 +118,12 @@ def _compressors(library: ModuleType) -> dict[str, dj.compression.Compressor]:
 def _with_feedback(library: ModuleType) -> Steps:
     compressors = _compressors(library)
     steps = {name: library.ef_sgd(SGD, c) for name, c in compressors.items()}
-    # `library` may be a version without `detached_sgd`.
-    return {"DEF-A": library.def_sgd(SGD, compressors["random block"]), **steps}
+    return {
+        "DEF-A": library.detached_sgd(
+            SGD, compressors["random block"], variant="DEF-A"
+        ),
+        **steps,
+    }
 
 
 def _compressed(compressor: dj.compression.Compressor) -> optax.GradientTransformation:

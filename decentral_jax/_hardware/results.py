@@ -34,7 +34,11 @@ def families(n: int) -> Iterator[Family]:
         one_axis,
         lambda: algorithms.choco_sgd(rate, ring, sign, consensus_rate=0.5),
     )
-    yield "error feedback", one_axis, lambda: algorithms.def_sgd(rate, blocks)
+    yield (
+        "error feedback",
+        one_axis,
+        lambda: algorithms.detached_sgd(rate, blocks, variant="DEF-A"),
+    )
     yield "low rank", one_axis, lambda: algorithms.powersgd(rate, rank=2)
     yield "local steps", one_axis, lambda: algorithms.diloco(optax.sgd(rate), period=2)
     send_less = functools.partial(algorithms.send_less, rate, ratio=30, num_steps=STEPS)

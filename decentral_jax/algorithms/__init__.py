@@ -15,7 +15,6 @@ The equations assume plain SGD and default arguments, and use these symbols:
 - :math:`W` is the mixing matrix of the topology, and :math:`C` is the compressor.
 """
 
-from decentral_jax._core.wording import suggest_names
 from decentral_jax.algorithms import (
     _all_reduce,
     _compressed,
@@ -38,5 +37,3 @@ __all__ += _decentralized.__all__
 __all__ += _local_updates.__all__
 __all__ += _papers.__all__
 __all__ += _send_less.__all__
-
-suggest_names(__name__)

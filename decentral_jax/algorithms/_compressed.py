@@ -21,7 +21,7 @@ from decentral_jax.transforms._base._local_optimizer import (
 )
 from decentral_jax.transforms._error_feedback._def import (
     Evaluate,
-    def_a_sgd,
+    detached_sgd,
 )
 from decentral_jax.transforms._gossip._gossip import Order
 
@@ -124,7 +124,9 @@ def sparta(
     """
     if compressor is None:
         compressor = compression.random_k(200)
-    return def_a_sgd(optimizer, compressor, detach=1.0, seed=seed, axis_name=axis_name)
+    return detached_sgd(
+        optimizer, compressor, variant="DEF", detach=1.0, seed=seed, axis_name=axis_name
+    )
 
 
 def demo(

@@ -10,10 +10,7 @@ Orbax writes and reads the arrays. The module adds three things:
 describes the files.
 """
 
-from decentral_jax._core.wording import suggest_names
 from decentral_jax.checkpoints._checkpoints import Checkpoints, Restored
 from decentral_jax.checkpoints._migration import migrate
 
 __all__ = ["Checkpoints", "Restored", "migrate"]
-
-suggest_names(__name__)

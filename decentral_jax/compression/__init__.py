@@ -23,7 +23,6 @@ In the equations, :math:`n` is the number of workers, and :math:`C(x)` is the ar
 :math:`x` after compression and decompression.
 """
 
-from decentral_jax._core.wording import suggest_names
 from decentral_jax.compression._arc_top_k import ArcTopK, arc_top_k
 from decentral_jax.compression._base import Codec, Compressor, Exchange, Selection
 from decentral_jax.compression._bidirectional import Bidirectional, bidirectional
@@ -85,5 +84,3 @@ __all__ = [
     "top_k",
     "top_one",
 ]
-
-suggest_names(__name__)

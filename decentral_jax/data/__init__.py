@@ -6,12 +6,9 @@ Iterators of the data library Grain have the same two methods. If you use
 the iterator that you passed in has already read ahead.
 """
 
-from decentral_jax._core.wording import suggest_names
 from decentral_jax.data._loader import Loader, split
 from decentral_jax.data._ordered import ordered_batches
 from decentral_jax.data._prefetch import Prefetcher, prefetch
 from decentral_jax.data._text import read_text
 
 __all__ = ["Loader", "Prefetcher", "ordered_batches", "prefetch", "read_text", "split"]
-
-suggest_names(__name__)

@@ -4,11 +4,8 @@ One *master* holds the model. Workers compute gradients and send them to the mas
 default, the workers do not wait for each other. See :doc:`/reference/engine`.
 """
 
-from decentral_jax._core.wording import suggest_names
 from decentral_jax.engine._master import Run
 from decentral_jax.engine._progress import Progress, progress_line
 from decentral_jax.engine._running import run
 
 __all__ = ["Progress", "Run", "progress_line", "run"]
-
-suggest_names(__name__)

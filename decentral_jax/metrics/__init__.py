@@ -4,7 +4,6 @@ In a job with several processes, call the loggers in every process. `CSV`, `JSON
 `ProgressBar`, and `TensorBoard` write only in process 0.
 """
 
-from decentral_jax._core.wording import suggest_names
 from decentral_jax.metrics._files import CSV, JSONLines, Logger
 from decentral_jax.metrics._loggers import Loggers, ProgressBar, TensorBoard, summarize
 
@@ -17,5 +16,3 @@ __all__ = [
     "TensorBoard",
     "summarize",
 ]
-
-suggest_names(__name__)

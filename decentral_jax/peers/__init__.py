@@ -15,8 +15,6 @@ again when it comes back. The guide :doc:`/peers` has a whole program.
 #   _network, _simulation             the same protocol in memory
 #   _records, _traces, _replay        what has happened, and its repetition
 
-from decentral_jax._core.moved import keep_old_paths
-from decentral_jax._core.wording import suggest_names
 from decentral_jax.peers._peer import Peer, Pending
 from decentral_jax.peers._records import Heard
 from decentral_jax.peers._replay import ReplayState, replay
@@ -34,6 +32,3 @@ __all__ = [
     "replay",
     "simulate",
 ]
-
-keep_old_paths()
-suggest_names(__name__)

@@ -4,12 +4,9 @@ Describe the network with `Network`, or `measure` it, and pass it to `plan` with
 seconds that a step computes. :doc:`/reference/planning` explains the predictions.
 """
 
-from decentral_jax._core.wording import suggest_names
 from decentral_jax.planning._measuring import measure
 from decentral_jax.planning._network import Network
 from decentral_jax.planning._plan import Plan, PlannedStep, plan
 from decentral_jax.planning._to_loss import TimeToLoss
 
 __all__ = ["Network", "Plan", "PlannedStep", "TimeToLoss", "measure", "plan"]
-
-suggest_names(__name__)

@@ -4,7 +4,6 @@ They communicate only through a *store*, which is a storage bucket or a shared f
 They need the extra `sites`. Begin with `Site`, and its :doc:`guide </sites>`.
 """
 
-from decentral_jax._core.wording import suggest_names
 from decentral_jax.sites import trainers
 from decentral_jax.sites._fork import fork
 from decentral_jax.sites._models import follow, keep, load
@@ -12,5 +11,3 @@ from decentral_jax.sites._plan import Plan, plan
 from decentral_jax.sites._site import Site
 
 __all__ = ["Plan", "Site", "follow", "fork", "keep", "load", "plan", "trainers"]
-
-suggest_names(__name__)

@@ -21,7 +21,6 @@ from decentral_jax._core.checks import (
     check_interval,
 )
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._core.properties import assignable_property
 from decentral_jax.sites import _mistakes, _schedules, _settings
 from decentral_jax.sites._arrays import _host, _plain_model
 from decentral_jax.sites._batches import Batches
@@ -250,7 +249,7 @@ class Site:
         """The number of completed rounds of the run, as far as this site knows."""
         return self._pacing.round
 
-    @assignable_property
+    @property
     def has_diverged(self) -> bool:
         """Whether to replace the state of the optimizer by a new one, after a `sync`.
 
@@ -259,7 +258,7 @@ class Site:
         """
         return self._needs_new_optimizer
 
-    @assignable_property
+    @property
     def status(self) -> dict[str, float]:
         """Numbers about the run and this site, for any logger; it never waits.
 

@@ -22,7 +22,6 @@ average of its own value and its neighbors' values. This averaging is also calle
   :math:`1/n`. One round with that matrix gives every worker the exact mean.
 """
 
-from decentral_jax._core.wording import suggest_names
 from decentral_jax.topology._checks import check_topology
 from decentral_jax.topology.arranging import arranged
 from decentral_jax.topology.core import AnyTopology, Topology, TopologySchedule
@@ -77,5 +76,3 @@ __all__ = [
     "star",
     "torus",
 ]
-
-suggest_names(__name__)

@@ -9,7 +9,6 @@ In the equations, :math:`n` is the number of workers. :math:`x_i`, :math:`g_i`, 
 compressor.
 """
 
-from decentral_jax._core.wording import suggest_names
 from decentral_jax.transforms import (
     _asynchronous,
     _base,
@@ -38,5 +37,3 @@ __all__ += _local_steps.__all__
 __all__ += _ordering.__all__
 __all__ += _outer_steps.__all__
 __all__ += _wrappers.__all__
-
-suggest_names(__name__)

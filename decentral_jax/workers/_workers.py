@@ -5,7 +5,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import jax
 import numpy as np
@@ -16,7 +16,7 @@ from decentral_jax._collectives.inner import Specs, check_inner
 from decentral_jax._core.checks import check_arrays, check_axis_name, check_leading_axes
 from decentral_jax._core.nnx import is_optimizer, tie_in_one_module
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._core.wording import counted, replacement
+from decentral_jax._core.wording import counted
 from decentral_jax.processes._agreement import join_launched_job
 from decentral_jax.topology import AnyTopology, check_topology
 from decentral_jax.workers._arguments import Arguments, reads_nothing, static_names
@@ -163,12 +163,6 @@ class Workers:
         self.mesh = layout.mesh
         self.sharding = layout.sharding
         self.replicated = layout.replicated
-
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name):
-            message = f"'Workers' object has no attribute {name!r}{replacement(name)}"
-            raise AttributeError(message, name=name, obj=self)
 
     def __repr__(self) -> str:
         return f"Workers({self.num_workers} on {counted(self.num_devices, 'device')})"

@@ -109,7 +109,7 @@ def test_a_lower_rate_beats_def_on_different_data(seed):
         loss_on_different_data(tx, seed)
         for tx in (
             advised(optax.sgd(0.005, momentum=0.9), block),
-            dj.def_sgd(optax.sgd(0.1, momentum=0.9), block),
+            dj.detached_sgd(optax.sgd(0.1, momentum=0.9), block, variant="DEF-A"),
         )
     )
     assert lower_rate < detached / 2

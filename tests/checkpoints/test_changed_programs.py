@@ -216,7 +216,9 @@ def test_a_checkpoint_with_unused_arrays_is_never_deleted(tmp_path, caplog):
 
 
 ALGORITHMS = {
-    "a hidden model": lambda: dj.def_sgd(0.1, dj.compression.random_block(2)),
+    "a hidden model": lambda: dj.detached_sgd(
+        0.1, dj.compression.random_block(2), variant="DEF-A"
+    ),
     "a common model": lambda: dj.diloco(0.1, period=2),
     "a copy in optax": lambda: dj.all_reduce_sgd(optax.contrib.dog(0.1)),
     "no copy": lambda: dj.all_reduce_sgd(optax.adam(0.1)),

@@ -17,7 +17,7 @@ from tests.support.checkpointed import SAVE_EVERY, STEPS
 from tests.support.paths import ROOT, SUPPORT
 
 KILLS = int(os.environ.get("DECENTRAL_JAX_KILLS", "2"))
-KILLED = ["def_sgd_block", "detagm", "choco_sgd_top_k", "powersgd", "d2", "diloco"]
+KILLED = ["def_a_block", "detagm", "choco_sgd_top_k", "powersgd", "d2", "diloco"]
 KILLED += ["slowmo", "mll_sgd_two_hubs", "cser", "sgp", "apam_delayed", "d_grab"]
 PROCESSES = (3, 4) if "DECENTRAL_JAX_KILLS" in os.environ else (2,)
 
@@ -28,7 +28,7 @@ import decentral_jax as dj
 from decentral_jax.checkpoints import Checkpoints
 jax.config.update("jax_platforms", "cpu")
 dj.initialize(timeout=60)
-tx = dj.def_sgd(0.1, dj.compression.random_block(2))
+tx = dj.detached_sgd(0.1, dj.compression.random_block(2), variant="DEF-A")
 def start(n):
     params = jnp.zeros(3)
     rest = {"step": jnp.int32(3), "none": jnp.zeros(0), "stats": jnp.ones(2)}

@@ -30,7 +30,7 @@ ROOT = Path(__file__).parents[2]
 ONES = np.ones((2, 3), np.float32)
 TWO, FOUR = (dj.Workers(number, jax.devices()[:1]) for number in (2, 4))
 # Its evaluated model is in its state, so that it matters which parameters it trains.
-DEF = dj.def_sgd(0.1, dj.compression.random_block(2))
+DEF = dj.detached_sgd(0.1, dj.compression.random_block(2), variant="DEF-A")
 # Before its first step, it would evaluate the parameters themselves.
 TX = optax.GradientTransformation(
     lambda params: optax.tree.set(DEF.init(params), count=jnp.int32(1)), DEF.update

@@ -202,7 +202,7 @@ class HostSelection(C.Selection):
 RING = dj.topology.ring(N)
 ALGORITHMS = {
     "ef_sgd": lambda codec: dj.ef_sgd(0.1, codec),
-    "def_sgd": lambda codec: dj.def_sgd(0.1, codec),
+    "detached_sgd": lambda codec: dj.detached_sgd(0.1, codec, variant="DEF-A"),
     "cser": lambda codec: dj.cser(0.1, codec),
     "gradient_differences": dj.gradient_differences,
     "diloco": lambda codec: dj.diloco(0.1, period=2, exchange=dj.error_feedback(codec)),
@@ -225,7 +225,7 @@ def test_an_own_codec_may_call_the_host_with_many_small_leaves(algorithm, many):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("algorithm", ["ef_sgd", "def_sgd"])
+@pytest.mark.parametrize("algorithm", ["ef_sgd", "detached_sgd"])
 def test_an_own_selection_may_call_the_host_with_many_small_leaves(algorithm, many):
     step = stepping(ALGORITHMS[algorithm](HostSelection()))
     for found, x in zip(dj.Workers(N).spmd(step)(many), many, strict=True):
@@ -240,7 +240,7 @@ def test_algorithms_call_each_overridden_method(algorithm, name, many):
     methods = {"compress", "decompress", "encode", "flatten_for", "keys"}
     if algorithm not in ("choco_sgd", "beer"):  # gossip averages nothing
         methods |= {"average", "init"}
-    if name == "random_block" and algorithm == "def_sgd":
+    if name == "random_block" and algorithm == "detached_sgd":
         methods |= {"mask", "replace"}
     for method in methods:
         compressor, calls = spied(COMPRESSORS[name], method)

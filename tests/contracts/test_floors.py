@@ -32,7 +32,7 @@ FLOORS = [
     "algorithms checkpoints data metrics peers testing",
     "comparison engine sites _hardware",
     "__init__",
-    "planning v0_1 __main__",
+    "planning __main__",
 ]
 FLOOR = {room: floor for floor, rooms in enumerate(FLOORS) for room in rooms.split()}
 # The most modules directly in `decentral_jax`.
@@ -141,7 +141,7 @@ def test_the_core_imports_no_extra():
         return {x if x.endswith("_send_less") else x.split("._")[0] for x in names}
 
     core, *others = map(modules_in, marked("scope").splitlines()[2:])
-    private = "transforms._outer_steps", "_rules", "_hardware", "__main__", "v0_1"
+    private = "transforms._outer_steps", "_rules", "_hardware", "__main__"
     extras = {f"decentral_jax.{x}" for x in private}.union(*others)
     folders = {name_of(x) for x in PACKAGE.glob("[a-z]*/__init__.py")}
     assert folders - core - extras == {"decentral_jax.processes"}  # of `dj.Workers`

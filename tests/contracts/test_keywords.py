@@ -29,8 +29,6 @@ CALLS = [
     (dj.defacto, (0.1, RING), AXIS | {"rounds": 2}),
     (dj.detached_sgd, (0.1, BLOCK), AXIS | OF_DEF | {"variant": "DEF"}),
     (dj.detached_sgd, (0.1, BLOCK), AXIS | {"variant": "DEF-A"}),
-    (dj.def_sgd, (0.1, BLOCK), AXIS | OF_DEF | {"evaluate": "averaged"}),
-    (dj.def_a_sgd, (0.1, BLOCK), AXIS | OF_DEF),
     (dj.d_grab, (4, 8), AXIS | {"odd_batches": True}),
     (dj.d_grab, (4, 8), AXIS | {"sketch": 3}),
     (dj.d_grab, (4, 8), AXIS | {"gathered": True}),

@@ -61,8 +61,8 @@ def test_invariants_hold_to_rounding_after_many_steps(name, dtype):
 
 SMALL = 1e-3
 SMALL_STEPS = {
-    "def_sgd": lambda: dj.def_sgd(SMALL, BLOCK, detach=0.3),
-    "def_sgd, top-k": lambda: dj.def_sgd(SMALL, TOP, detach=1.0),
+    "def_sgd": lambda: dj.detached_sgd(SMALL, BLOCK, detach=0.3, variant="DEF-A"),
+    "def_sgd, top-k": lambda: dj.detached_sgd(SMALL, TOP, detach=1.0, variant="DEF-A"),
     "ef_sgd, period 4": lambda: dj.ef_sgd(SMALL, BLOCK, period=4),
     "sgd_ia": lambda: dj.sgd_ia(SMALL, ratio=4.0, detach=0.3),
     "cser": lambda: dj.cser(SMALL, BLOCK, period=4),

@@ -32,7 +32,7 @@ OTHERS = {
     "narrow local_sgd": dj.local_sgd(0.1, period=3, wire_dtype="bfloat16"),
     "narrow scaffold": dj.scaffold(0.1, period=3, wire_dtype="bfloat16"),
     "narrow scaffold, period 1": dj.scaffold(0.1, period=1, wire_dtype="bfloat16"),
-    "small detach": dj.def_sgd(0.1, BLOCK, detach=0.01),
+    "small detach": dj.detached_sgd(0.1, BLOCK, detach=0.01, variant="DEF-A"),
     "no average": dj.sgd_ia(0.1, ratio=1),
     "accumulated": dj.accumulate(dj.diloco(0.1, period=2), 3),
 }
@@ -64,7 +64,7 @@ def assert_init_takes_only_shapes(run):
 
 @pytest.mark.slow
 @pytest.mark.sample(10)
-@pytest.mark.parametrize(("name", "dtype"), cases("diloco", "def_sgd_block", "sgd_ia"))
+@pytest.mark.parametrize(("name", "dtype"), cases("diloco", "def_a_block", "sgd_ia"))
 def test_weights_loaded_after_init(name, dtype):
     assert_init_takes_only_shapes(registered(name, dtype))
 
@@ -191,13 +191,19 @@ def test_specialized_loops_take_the_copy_in_a_branch(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("build", [dj.ef_sgd, dj.def_sgd])
-def test_the_averaged_model_includes_a_partial_period(build):
+@pytest.mark.parametrize(
+    ("build", "shared", "averaged"),
+    [
+        (dj.ef_sgd, {}, {"evaluate": "averaged"}),
+        (dj.detached_sgd, {"variant": "DEF-A"}, {"variant": "DEF"}),
+    ],
+)
+def test_the_averaged_model_includes_a_partial_period(build, shared, averaged):
     def run(**options):
         tx = build(0.1, dj.compression.identity(), period=50, **options)
         return runner(tx)(np.ones_like(noise()))
 
-    shared, averaged = run(), run(evaluate="averaged")
+    shared, averaged = run(**shared), run(**averaged)
     np.testing.assert_array_equal(averaged.path, shared.path)
     np.testing.assert_allclose(shared.last[0], WEIGHTS - 10, atol=1e-4)
     np.testing.assert_allclose(averaged.last[0], WEIGHTS - 12, atol=1e-4)

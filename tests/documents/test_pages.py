@@ -153,40 +153,6 @@ def test_examples_of_some_modules_run_by_themselves():
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize(
-    ("module", "wrong", "hint"),
-    [
-        (dj, "d_pgsd", "'d_psgd'"),
-        (dj, "DPSGD", "'d_psgd'"),
-        (dj, "checkpoint", "'checkpoints'"),  # a module that is imported later
-        (dj, "ring", "'topology.ring'"),
-        (dj, "Topology", "'topology.Topology' or 'topology'"),
-        (dj.algorithms, "choco", "'choco_sgd'"),
-        (dj.checkpoints, "Checkpoint", "'Checkpoints'"),
-        (dj.compression, "topk", "'top_k' or 'TopK'"),
-        (dj.data, "loader", "'Loader'"),
-        (dj.engine, "runn", "'run' or 'Run'"),
-        (dj.metrics, "CVS", "'CSV'"),
-        (dj.topology, "one_peer_r", "'one_peer_ring'"),
-        (dj.traces, "from_speed", "'from_speeds'"),
-        (dj.transforms, "error_feedbck", "'error_feedback'"),
-        (dj.topology, "xyzzy", None),
-        (dj.topology, "ri", None),
-        (dj.topology, "__ring__", None),
-    ],
-)
-def test_misspelled_names_have_one_hint(module, wrong, hint):
-    with pytest.raises(AttributeError) as raised:
-        getattr(module, wrong)
-    # With the hint that Python appends where a traceback is printed.
-    (line,) = traceback.format_exception_only(raised.value)
-    expected = f"module {module.__name__!r} has no attribute {wrong!r}"
-    expected += f". Did you mean {hint}?" if hint else ""
-    assert line == f"AttributeError: {expected}\n"
-    assert not hasattr(module, wrong)
-
-
-@pytest.mark.quick
 def test_tables_have_all_algorithms_and_compressors():
     rows = re.findall(r"^\| `dj\.(\w+)` \|", generated(*ALGORITHM_TABLES), re.M)
     assert sorted(rows) == sorted(dj.algorithms.__all__)

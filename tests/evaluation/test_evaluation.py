@@ -103,13 +103,13 @@ def test_models_computed_from_the_parameters(detach, layout):
 
 GROUPS = {
     "one hidden model": (
-        dj.def_sgd(optax.sgd(0.1, momentum=0.9), BLOCK),
+        dj.detached_sgd(optax.sgd(0.1, momentum=0.9), BLOCK, variant="DEF-A"),
         dj.all_reduce_sgd(0.1),
     ),
     "two weights": (dj.sgp(0.1, PUSH), dj.sgp(0.3, PUSH)),
     "a weight and the parameters": (dj.sgp(0.1, PUSH), dj.local_sgd(0.1, period=5)),
     "two hidden models": (
-        dj.def_sgd(optax.sgd(0.1, momentum=0.9), BLOCK),
+        dj.detached_sgd(optax.sgd(0.1, momentum=0.9), BLOCK, variant="DEF-A"),
         dj.sgd_ia(optax.sgd(0.1, momentum=0.9), ratio=4.0),
     ),
 }
@@ -145,7 +145,8 @@ def test_groups_of_leaves_have_their_own_models(name, layout):
 
 def test_frozen_integers_are_passed_on():
     tx = optax.masked(
-        dj.def_sgd(optax.sgd(0.1, momentum=0.9), BLOCK), {"steps": False, "head": True}
+        dj.detached_sgd(optax.sgd(0.1, momentum=0.9), BLOCK, variant="DEF-A"),
+        {"steps": False, "head": True},
     )
 
     def run(target):
@@ -176,7 +177,8 @@ def test_frozen_integers_are_not_weighted():
 
 def test_two_models_of_one_leaf_are_refused():
     tx = optax.chain(
-        dj.def_sgd(optax.sgd(0.1, momentum=0.9), BLOCK), dj.iterate_averaging(0.5)
+        dj.detached_sgd(optax.sgd(0.1, momentum=0.9), BLOCK, variant="DEF-A"),
+        dj.iterate_averaging(0.5),
     )
 
     def run(target):
@@ -196,7 +198,7 @@ HIDING = [n for n, a in ALGORITHMS.items() if a.shape == N and hides_a_model(a)]
 
 
 def test_hidden_models_are_known():
-    assert {"def_sgd_block", "def_a_sgd", "sgd_ia", "sgp", "apam"} <= set(HIDING)
+    assert {"def_a_block", "def_averaged", "sgd_ia", "sgp", "apam"} <= set(HIDING)
 
 
 @pytest.mark.slow
@@ -425,7 +427,9 @@ def test_swapped_arguments_are_refused(swapped):
 @pytest.mark.parametrize("given", ["whole model", "state of nnx"])
 def test_other_trees_than_the_optimizers_are_refused(given):
     """The state of DEF-SGD holds the model, and nothing else tells where."""
-    tx = dj.def_sgd(0.1, dj.compression.random_block(4), detach=0.5)
+    tx = dj.detached_sgd(
+        0.1, dj.compression.random_block(4), detach=0.5, variant="DEF-A"
+    )
     model = nnx.BatchNorm(2, rngs=nnx.Rngs(0))
     optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
     workers = dj.Workers(2)

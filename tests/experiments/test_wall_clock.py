@@ -104,7 +104,7 @@ def test_workers_compute_while_a_delayed_exchange_is_under_way():
         dj.all_reduce_sgd(0.1),
         dj.d_psgd(0.1, dj.topology.ring(8)),
         dj.dsgt(0.1, dj.topology.one_peer_exponential(8)),
-        dj.def_sgd(0.1, dj.compression.random_block(64)),
+        dj.detached_sgd(0.1, dj.compression.random_block(64), variant="DEF-A"),
         dj.local_sgd(0.1, period=4),
     ],
     ids=["all-reduce", "ring", "one-peer tracking", "compressed", "local"],

@@ -266,8 +266,8 @@ def test_guard(bad):
 NETWORKS = {
     **ALGORITHMS,
     "all_reduce": dj.all_reduce_sgd,
-    "def": lambda rate: dj.def_sgd(
-        optax.sgd(rate, momentum=0.9), dj.compression.random_block(2)
+    "def": lambda rate: dj.detached_sgd(
+        optax.sgd(rate, momentum=0.9), dj.compression.random_block(2), variant="DEF-A"
     ),
     "local": lambda rate: dj.local_sgd(rate, period=4),
 }

@@ -186,8 +186,6 @@ def test_the_option_def_is_the_variant_def(period):
     for algorithm, evaluated in (
         (functools.partial(dj.detached_sgd, variant="DEF"), shared - E.mean(0)),
         (functools.partial(dj.detached_sgd, variant="DEF-A"), shared),
-        (dj.def_a_sgd, shared - E.mean(0)),
-        (dj.def_sgd, shared),
     ):
         x, model = jax.vmap(
             lambda a, b, algorithm=algorithm: run(algorithm, a, b), axis_name="workers"

@@ -109,11 +109,15 @@ ROWS = {
         "ValueError: variant | def-a | DEF-A",
     ),
     "detach -0.1": (
-        lambda: dj.def_sgd(optax.sgd(0.1, momentum=0.9), BLOCK, detach=-0.1),
+        lambda: dj.detached_sgd(
+            optax.sgd(0.1, momentum=0.9), BLOCK, detach=-0.1, variant="DEF-A"
+        ),
         "ValueError: detach | -0.1",
     ),
     "detach 1.5": (
-        lambda: dj.def_sgd(optax.sgd(0.1, momentum=0.9), BLOCK, detach=1.5),
+        lambda: dj.detached_sgd(
+            optax.sgd(0.1, momentum=0.9), BLOCK, detach=1.5, variant="DEF-A"
+        ),
         "ValueError: detach | 1.5",
     ),
     "period 0": (
@@ -154,7 +158,10 @@ ROWS = {
         r"ValueError: updates | shapes | \(2,\)",
     ),
     "detached without params": (
-        updated(dj.def_sgd(optax.sgd(0.1, momentum=0.9), BLOCK), given=lambda x: None),
+        updated(
+            dj.detached_sgd(optax.sgd(0.1, momentum=0.9), BLOCK, variant="DEF-A"),
+            given=lambda x: None,
+        ),
         "ValueError: params | None | update",
     ),
     "whole_model of two dtypes": (

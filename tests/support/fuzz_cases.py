@@ -406,9 +406,9 @@ ALGORITHMS = {
     ),
     "ef_sgd": _feedback(False, SENT),
     "ef_sgd_choosing": _feedback(False, CHOSEN, has_choices=True),
-    "def_sgd": _feedback(True, SENT),
-    "def_sgd_choosing": _feedback(True, CHOSEN | QUANTIZED, has_choices=True),
-    "def_a_sgd": _feedback(True, SENT),
+    "detached_sgd_choosing": _feedback(
+        True, CHOSEN | QUANTIZED, variants=("DEF", "DEF-A"), has_choices=True
+    ),
     "detached_sgd": _feedback(True, SENT, variants=("DEF", "DEF-A")),
     "sparta": Algorithm(
         {"compressor": only(C.random_block(2), C.random_k(2)), "momentum": MOMENTUM},

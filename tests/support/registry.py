@@ -827,15 +827,21 @@ ALGORITHMS = {
     "ef_sgd_sign": _feedback(dj.ef_sgd, C.sign(), 0.0, momentum=0.0),
     "ef_sgd_top_one": _feedback(dj.ef_sgd, C.top_one(2), 0.0),
     "ef_sgd_bidirectional": _double_squeeze(0.5),
-    "def_sgd_block": _feedback(dj.def_sgd, C.random_block(3), 0.3),
-    "def_sgd_top_k_period": _feedback(dj.def_sgd, C.top_k(ratio=2), 0.5, period=3),
-    "step_ahead_whole": _feedback(
-        dj.def_sgd, C.top_k(ratio=3, whole_model=True), 1.0, momentum=0.5
+    "def_a_block": _feedback(dj.detached_sgd, C.random_block(3), 0.3, variant="DEF-A"),
+    "def_a_top_k_period": _feedback(
+        dj.detached_sgd, C.top_k(ratio=2), 0.5, variant="DEF-A", period=3
     ),
-    "def_a_sgd": _feedback(dj.def_a_sgd, C.random_block(2), 0.3),
+    "step_ahead_whole": _feedback(
+        dj.detached_sgd,
+        C.top_k(ratio=3, whole_model=True),
+        1.0,
+        variant="DEF-A",
+        momentum=0.5,
+    ),
+    "def_averaged": _feedback(dj.detached_sgd, C.random_block(2), 0.3, variant="DEF"),
     "detached_sgd": _feedback(dj.detached_sgd, C.random_block(2), 0.4, variant="DEF-A"),
     "partial_feedback": _algorithm(
-        dj.def_sgd,
+        dj.detached_sgd,
         lambda g, x, lr, steps: (
             compression.pef_sgd(
                 g, x, 8, lr, steps, dense(C.random_block(2)), 0.3, 0.9, 0.9
@@ -843,6 +849,7 @@ ALGORITHMS = {
         ),
         local=momentum_sgd(0.9),
         compressor=C.random_block(2),
+        variant="DEF-A",
         detach=0.3,
         feedback=0.9,
     ),
@@ -964,10 +971,10 @@ ALGORITHMS = {
 
 VARIANTS = (
     "d_psgd_atc_negative",
-    "def_a_sgd",
+    "def_averaged",
     "detached_sgd",
     "ef_sgd_random_k_period",
-    "def_sgd_top_k_period",
+    "def_a_top_k_period",
     "step_ahead_whole",
     "partial_feedback",
     "ef_sgd_bidirectional",
@@ -996,12 +1003,12 @@ def _mark(*names, **fields):
 
 _mark(*VARIANTS, variant=True)
 _mark(
-    *("ef_sgd_random_k_period", "def_sgd_top_k_period", "sgd_ia"),
+    *("ef_sgd_random_k_period", "def_a_top_k_period", "sgd_ia"),
     *("apam", "apam_delayed", "ringmaster", "ringleader", "weight_prediction"),
     replaced="undone",
 )
 _mark(
-    *("def_sgd_block", "def_a_sgd", "detached_sgd", "partial_feedback", "slowmo"),
+    *("def_a_block", "def_averaged", "detached_sgd", "partial_feedback", "slowmo"),
     *("diloco", "diloco_fragments", "diloco_streaming", "noloco", "noloco_streaming"),
     replaced="amplified",
 )

@@ -57,11 +57,11 @@ PER_STEP = {
     "ef_sgd_top_one": ((N - 1) * 5 * 5,),
     # Eight parts of two entries: an entry and its position, and two signs and a scale.
     "ef_sgd_bidirectional": ((N - 1) * (4 + 4) + (N - 1) * (1 + 4),),
-    "def_sgd_block": (all_reduce(4 * 4),),
-    "def_a_sgd": (all_reduce(BYTES / 2),),
+    "def_a_block": (all_reduce(4 * 4),),
+    "def_averaged": (all_reduce(BYTES / 2),),
     "detached_sgd": (all_reduce(BYTES / 2),),
     # Five values and five indices, to all other workers.
-    "def_sgd_top_k_period": (0, 0, (N - 1) * 5 * 8),
+    "def_a_top_k_period": (0, 0, (N - 1) * 5 * 8),
     "step_ahead_whole": ((N - 1) * 4 * 8,),
     "partial_feedback": (all_reduce(BYTES / 2),),
     "sgd_ia": (ALL,),

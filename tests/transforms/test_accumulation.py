@@ -78,9 +78,7 @@ def test_every_algorithm_takes_the_steps_of_the_mean_gradients(name):
 @pytest.mark.slow
 @pytest.mark.sample(7)
 @pytest.mark.parametrize("layout", ["shard_map", "folded_2", "one_device"])
-@pytest.mark.parametrize(
-    "name", ["d_psgd_one_peer", "detag", "def_sgd_block", "hl_sgd"]
-)
+@pytest.mark.parametrize("name", ["d_psgd_one_peer", "detag", "def_a_block", "hl_sgd"])
 def test_layouts_agree(name, layout):
     algorithm = ALGORITHMS[name]
     axis_name = axis_of(algorithm)

@@ -31,10 +31,12 @@ def clip(params):
     return jax.tree.map(lambda x: jnp.clip(x, -0.2, 0.2), params)
 
 
-@pytest.mark.parametrize("algorithm", [dj.def_sgd, dj.def_a_sgd])
-def test_a_projection_needs_a_large_detach(algorithm):
+@pytest.mark.parametrize("variant", ["DEF-A", "DEF"])
+def test_a_projection_needs_a_large_detach(variant):
     def largest_entry(**options):
-        tx = algorithm(0.3, dj.compression.random_block(16), **options)
+        tx = dj.detached_sgd(
+            0.3, dj.compression.random_block(16), variant=variant, **options
+        )
         model = digits.train(optax.chain(tx, dj.project(clip)))
         return max(abs(x).max() for x in jax.tree.leaves(model))
 
@@ -44,7 +46,7 @@ def test_a_projection_needs_a_large_detach(algorithm):
 
 
 def test_the_model_to_evaluate_needs_its_own_projection():
-    algorithm = dj.def_sgd(0.15, dj.compression.random_block(16))
+    algorithm = dj.detached_sgd(0.15, dj.compression.random_block(16), variant="DEF-A")
     model = digits.train(optax.chain(algorithm, dj.project(clip)))
     assert max(abs(x).max() for x in jax.tree.leaves(model)) > 0.22
     assert digits.accuracy(clip(model)) > 0.88

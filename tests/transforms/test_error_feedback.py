@@ -53,7 +53,7 @@ def test_the_shared_model_stays_bitwise_equal(num_devices):
     curvatures = tree(lambda s: 0.5 + abs(normal((N, *s), 2)) / 4)
     block = C.random_block(8)
     one, two = (
-        dj.def_sgd(optax.sgd(0.004, momentum=0.9), block),
+        dj.detached_sgd(optax.sgd(0.004, momentum=0.9), block, variant="DEF-A"),
         dj.ef_sgd(optax.sgd(0.004, momentum=0.9), block),
     )
 
@@ -97,14 +97,16 @@ def train_small(tx, steps=5):
 def test_eval_params():
     block = C.random_block(4)
     params, state, evaluated = train_small(
-        dj.def_sgd(optax.sgd(0.1, momentum=0.9), block, detach=0.25)
+        dj.detached_sgd(
+            optax.sgd(0.1, momentum=0.9), block, detach=0.25, variant="DEF-A"
+        )
     )
     x = state[-1].shared
     assert_rows_bitwise_equal(x)
     np.testing.assert_allclose(evaluated, x, rtol=1e-6)
     assert np.abs(params - x).max() > 0.01
     again, _, averaged = train_small(
-        dj.def_a_sgd(optax.sgd(0.1, momentum=0.9), block, detach=0.25)
+        dj.detached_sgd(optax.sgd(0.1, momentum=0.9), block, detach=0.25, variant="DEF")
     )
     np.testing.assert_array_equal(again, params)
     expected = np.mean(x + (params - x) / 0.25, axis=0)
@@ -116,7 +118,7 @@ def test_eval_params():
     )
     np.testing.assert_allclose(evaluated, params, rtol=1e-6)
     params, state, averaged = train_small(
-        dj.def_a_sgd(optax.sgd(0.1, momentum=0.9), block, detach=0.0)
+        dj.detached_sgd(optax.sgd(0.1, momentum=0.9), block, detach=0.0, variant="DEF")
     )
     expected = np.mean(params + state[-1].residual, axis=0)
     np.testing.assert_allclose(averaged, [expected] * N, rtol=1e-5, atol=1e-6)
@@ -142,7 +144,10 @@ class Share(C.Codec):
 @pytest.mark.parametrize("detach", [0.3, 1.0])
 def test_iterate_averaging_is_the_mean_of_error_feedback(detach):
     params, state, evaluated = train_small(
-        dj.def_sgd(optax.sgd(0.02, momentum=0.9), Share(1 / 8), detach=detach), steps=40
+        dj.detached_sgd(
+            optax.sgd(0.02, momentum=0.9), Share(1 / 8), detach=detach, variant="DEF-A"
+        ),
+        steps=40,
     )
     mean, averages, average = train_small(
         dj.sgd_ia(optax.sgd(0.02, momentum=0.9), ratio=8, detach=detach), steps=40
@@ -159,7 +164,9 @@ def test_iterate_averaging_is_the_mean_of_error_feedback(detach):
 @pytest.mark.parametrize("detach", [0.1, 0.03, 0.001])
 def test_small_updates_do_not_vanish(detach):
     """The residual is not a small difference of large numbers."""
-    tx = dj.def_sgd(1e-5, dj.compression.random_block(16), detach=detach)
+    tx = dj.detached_sgd(
+        1e-5, dj.compression.random_block(16), detach=detach, variant="DEF-A"
+    )
 
     def worker(x):
         def step(carry, _):

@@ -50,9 +50,10 @@ def test_the_remedies_find_the_best_model_in_the_set(tx, warnings):
     assert not warnings.messages
 
 
-@pytest.mark.parametrize("algorithm", [dj.def_sgd, dj.def_a_sgd])
-def test_a_large_detach_keeps_the_model_within_a_step(algorithm, warnings):
-    model, params = train(optax.chain(algorithm(0.1, BLOCK, detach=0.6), PROJECT))
+@pytest.mark.parametrize("variant", ["DEF-A", "DEF"])
+def test_a_large_detach_keeps_the_model_within_a_step(variant, warnings):
+    algorithm = dj.detached_sgd(0.1, BLOCK, variant=variant, detach=0.6)
+    model, params = train(optax.chain(algorithm, PROJECT))
     np.testing.assert_allclose(params, 1, atol=0.01)
     np.testing.assert_allclose(model, 1, atol=0.1 * (3 - 1))  # rate times gradient
     assert not warnings.messages

@@ -114,7 +114,9 @@ def test_an_ordinary_nnx_program():
 
     workers = dj.Workers(N)
     model = Model(nnx.Rngs(0))
-    tx = dj.def_sgd(0.1, dj.compression.random_block(2))  # with a hidden model
+    tx = dj.detached_sgd(
+        0.1, dj.compression.random_block(2), variant="DEF-A"
+    )  # with a hidden model
     objects = model, nnx.Optimizer(model, tx, wrt=nnx.Param), nnx.metrics.Average()
     state = workers.replicate(objects)
     for _ in range(3):

@@ -19,7 +19,7 @@ N = 8
 ONE_PEER = dj.topology.one_peer_exponential(N)
 # Algorithms that branch in different ways. All others pass, too.
 NAMES = ["dsgt_schedule", "detagm_phase_end", "defacto_tree", "diloco_fragments"]
-NAMES += ["def_sgd_top_k_period", "mll_sgd_two_hubs", "sgp_one_peer"]
+NAMES += ["def_a_top_k_period", "mll_sgd_two_hubs", "sgp_one_peer"]
 
 
 def workers_on(num_devices, shape=N):

@@ -10,8 +10,6 @@ argument `num_steps` defaults to the total number of steps configured in the tra
 For any other trainer, use `Guest`, on which these functions are built.
 """
 
-from decentral_jax._core.moved import keep_old_paths
-from decentral_jax._core.wording import suggest_names
 from decentral_jax.sites.trainers._guest import Guest
 from decentral_jax.sites.trainers._keras._callback import keras
 from decentral_jax.sites.trainers._levanter import levanter
@@ -19,7 +17,3 @@ from decentral_jax.sites.trainers._maxtext import maxtext
 from decentral_jax.sites.trainers._tunix import tunix
 
 __all__ = ["Guest", "keras", "levanter", "maxtext", "tunix"]
-
-suggest_names(__name__)
-
-keep_old_paths()

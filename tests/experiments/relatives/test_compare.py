@@ -251,6 +251,5 @@ def test_all_synchronous_algorithms_are_compared(monkeypatch):
     for entry in (catalog.everything(topology, rounds=2) | methods).values():
         entry.make(0.1)
     tasks.Method("send_less", 30).wrap(optax.sgd(0.1), tasks.TASKS["language"])
-    # The experiments call `def_sgd` and `def_a_sgd` by the name `detached_sgd`.
-    left_out = {"apam", "d_grab", "def_sgd", "def_a_sgd"}
+    left_out = {"apam", "d_grab"}
     assert set(dj.algorithms.__all__) - called == left_out

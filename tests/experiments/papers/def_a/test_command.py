@@ -1,5 +1,7 @@
 """The experiments give DEF and DEF-A their paper's names, and train them once."""
 
+import functools
+
 import jax.numpy as jnp
 import numpy as np
 import pytest
@@ -47,8 +49,9 @@ def test_one_run_gives_both_variants(tmp_path, monkeypatch):
     found = results.run_all(entries, setting, Progress(Console()), "", memory)
     assert trainings == [2]
     block = dj.compression.random_block(4)
-    for result, released in zip(found, (dj.def_a_sgd, dj.def_sgd), strict=True):
-        alone = loop.train(lambda rate, make=released: make(rate, block), setting)
+    for result, variant in zip(found, ("DEF", "DEF-A"), strict=True):
+        make = functools.partial(dj.detached_sgd, compressor=block, variant=variant)
+        alone = loop.train(make, setting)
         np.testing.assert_allclose(result.curves.test_loss, alone.test_loss, rtol=1e-5)
 
 

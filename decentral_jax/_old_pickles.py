@@ -1,0 +1,44 @@
+"""Lets `pickle.load` find the classes of stored states in modules that have moved.
+
+A pickle names a class by the module that defined it. No two classes of our states have
+the same name, so the name alone finds the present one.
+"""
+
+import sys
+import types
+
+# The files of `transforms` that stored pickles name.
+_TRANSFORMS = """
+    accumulation adaptive_momentum agreement amsgrad apam asynchronous averaging
+    changed_period compressed_gossip d_grab def delayed_nesterov detag detag_local
+    drift_correction error_feedback error_reset exact_phases flat_exchange following
+    gossip grab gradient_differences iterate_averaging kernel_halving local_optimizer
+    local_tracking mll_sgd multi_level multi_level_correction operating ordering
+    proximal push_sum quasi_global ringleader ringmaster storm streaming tracking
+    weight_prediction
+""".split()  # noqa: SIM905
+OLD_MODULES = [
+    *(f"decentral_jax.transforms._{name}" for name in _TRANSFORMS),
+    "decentral_jax._exchange",
+    "decentral_jax._exchange.numbers",
+    "decentral_jax._local_optimizer",
+]
+# The packages that define the classes of states.
+PACKAGES = ("decentral_jax.transforms.", "decentral_jax._core.")
+
+
+def _class_named(name: str) -> type:
+    """Returns the present class of a name."""
+    for path, module in sys.modules.copy().items():
+        found = vars(module).get(name) if path.startswith(PACKAGES) else None
+        if isinstance(found, type) and found.__module__ == path:
+            return found
+    raise AttributeError(f"decentral_jax has no class {name!r}")
+
+
+def install() -> None:
+    """Makes each old module answer with the present class of a name."""
+    for path in OLD_MODULES:
+        # Some of the old files are packages today.
+        module = sys.modules.setdefault(path, types.ModuleType(path))
+        module.__getattr__ = _class_named
