@@ -65,8 +65,6 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # A failed assertion in a helper shows its values, as one in a test does.
 pytest.register_assert_rewrite("tests.support")
 pytest_plugins = ["tests.support.selection"]
-# Checks of released versions run by themselves: `tests/released/check`.
-collect_ignore = ["tests/released"]
 
 
 def pytest_configure(config):

@@ -49,7 +49,6 @@ import importlib
 from typing import Any
 
 from decentral_jax import (
-    _old_pickles,
     algorithms,
     comparison,
     compression,
@@ -58,6 +57,7 @@ from decentral_jax import (
     transforms,
 )
 from decentral_jax._collectives.model_axes import mesh_axes
+from decentral_jax._core import old_pickles as _old_pickles
 from decentral_jax._core.version import __version__ as __version__
 from decentral_jax.algorithms import *
 from decentral_jax.communication import (

@@ -23,9 +23,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [newest, part, frameworks, tree_mode, oldest, oldest_optax, sites, releases,
-          release_0_3, lint, docs, gpus_oldest, gpus_newest, tpus, without_flax,
-          python_3_12, package]
+        step: [newest, part, frameworks, tree_mode, oldest, stored, sites, lint, docs,
+          gpus_oldest, gpus_newest, tpus, without_flax, python_3_12, package]
     steps:
       - uses: actions/checkout@v6
         with:

@@ -18,14 +18,11 @@ ACROSS_ROOMS = {
     "experiments",
     "limits",
     "reference",
+    "stored",
 }
 # Besides `support`: the references in NumPy, and programs as users write them.
-WITH_OTHER_MODULES = ("support", "reference", "v0_1", "sites/trainers/programs")
-MODULES = [
-    path.relative_to(TESTS)
-    for path in sorted(TESTS.rglob("*.py"))
-    if not path.is_relative_to(TESTS / "released")
-]
+WITH_OTHER_MODULES = ("support", "reference", "sites/trainers/programs")
+MODULES = [path.relative_to(TESTS) for path in sorted(TESTS.rglob("*.py"))]
 # It also finds imports in the programs that tests hold as strings.
 IMPORT_OF_A_TEST = re.compile(
     r"^ *(?:from|import) +(?:[\w.]*\.)?test_\w+"

@@ -1,6 +1,5 @@
 """A stored run opens to the same model, however `dj.send_less` is tuned later."""
 
-import json
 import tarfile
 
 import numpy as np
@@ -13,21 +12,17 @@ from decentral_jax.sites import __main__ as command
 from decentral_jax.sites._periodic import _format1
 from decentral_jax.sites._runtime import _reader
 from tests.support.paths import ROOT
+from tests.support.stored.archives import Stored
+from tests.support.stored.sites import exported, samples
 
-STORED = ROOT / "tests/released/0.2.0_55e4256/stored"
+UNFINISHED = Stored("sites_1", "55e4256", "unfinished")
 
 
 def error_of_replay(folder):
     """Exports a released run that has three rounds after its last snapshot."""
-    with tarfile.open(STORED / "sites.tar.xz") as archive:
-        members = [x for x in archive if "unfinished" in x.name]
-        archive.extractall(folder, members, filter="data")
-    file = folder / "model.safetensors"
-    assert command.main([str(folder / "unfinished"), "--export", str(file)]) == 0
-    arrays = sorted(safetensors.numpy.load_file(file).items())
-    found = np.concatenate([array.ravel() for _, array in arrays])
-    runs = json.loads((STORED / "expected.json").read_text())["sites"]
-    return np.abs(found - runs["unfinished"]["model"]).max()
+    found = samples(exported(UNFINISHED.unpack(folder)))
+    expected = UNFINISHED.expected()["model"]
+    return np.abs(np.concatenate(found) - np.concatenate(expected)).max()
 
 
 def test_tuning_send_less_does_not_change_a_stored_run(tmp_path, monkeypatch):

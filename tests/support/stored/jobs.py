@@ -1,0 +1,531 @@
+"""The algorithms and models of the stored states, under the names of their files.
+
+The calls spell out each setting whose default might change. All jobs train on the same
+task, so only the algorithm, the workers, and the shapes repeat those of the saved run.
+"""
+
+import dataclasses
+import math
+from collections.abc import Callable
+from typing import Any, Literal
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from flax import linen, nnx
+from flax.training.train_state import TrainState
+
+import decentral_jax as dj
+from decentral_jax import compression, topology
+
+# One worker's trees: parameters and optimizer state, nnx objects, or a `TrainState`.
+State = tuple[Any, ...]
+Start = Callable[[optax.GradientTransformation], State]
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Job:
+    """A run whose state is stored."""
+
+    algorithm: Callable[[], optax.GradientTransformation]
+    start: Start
+    workers: int | dict[str, int]
+    # Where the examples come from: the step's number, a `Loader`, `dj.next_examples`,
+    # or `dj.data.ordered_batches`.
+    reads: Literal["step", "loader", "examples", "microbatches"] = "step"
+    seed: int | None = None  # of `dj.data.ordered_batches`
+    # Whether `save` got the trees one by one, as one tuple, or from `nnx.split`.
+    saved_as: Literal["trees", "tuple", "split"] = "trees"
+    is_exact: bool = True  # False for the library's own rules, which may be tuned
+    is_sharded: bool = False  # with two devices per worker
+    keyword: Literal["grad_fn", "weight", None] = None  # which `update` also gets
+
+
+# Models. Their first values do not matter, because opening a state replaces them.
+
+
+def arrays(**shapes: tuple[int, ...]) -> Start:
+    def start(tx: optax.GradientTransformation) -> State:
+        params = {key: jnp.zeros(shape) for key, shape in shapes.items()}
+        return params, tx.init(params)
+
+    return start
+
+
+def listed(*shapes: tuple[int, ...]) -> Start:
+    def start(tx: optax.GradientTransformation) -> State:
+        params = [jnp.zeros(shape) for shape in shapes]
+        return params, tx.init(params)
+
+    return start
+
+
+def in_nnx(create: Callable[[], nnx.Module]) -> Start:
+    def start(tx: optax.GradientTransformation) -> State:
+        model = create()
+        return model, nnx.Optimizer(model, tx, wrt=nnx.Param)
+
+    return start
+
+
+def normalized_net() -> nnx.Module:
+    class Net(nnx.Module):
+        def __init__(self, rngs: nnx.Rngs):
+            self.hidden = nnx.Linear(4, 3, use_bias=False, rngs=rngs)
+            self.norm = nnx.BatchNorm(3, rngs=rngs)
+            self.dropout = nnx.Dropout(0.2, rngs=rngs)
+            self.out = nnx.Linear(3, 1, rngs=rngs)
+
+    return Net(nnx.Rngs(0, dropout=1))
+
+
+def frozen_net() -> nnx.Module:
+    class Net(nnx.Module):
+        def __init__(self):
+            # So large that a checkpoint has one copy for all workers.
+            self.frozen = nnx.Variable(jnp.zeros(2**16 + 1))
+            self.layer = nnx.Linear(4, 1, rngs=nnx.Rngs(0))
+
+    return Net()
+
+
+def kernel_net(*shape: int) -> nnx.Module:
+    class Net(nnx.Module):
+        def __init__(self):
+            self.kernel = nnx.Param(jnp.zeros(shape))
+
+    return Net()
+
+
+def linen_state(tx: optax.GradientTransformation) -> State:
+    class Net(linen.Module):
+        @linen.compact
+        def __call__(self, x: jax.Array) -> jax.Array:
+            x = linen.BatchNorm(True)(linen.Dense(3, use_bias=False)(x))
+            return linen.Dense(1)(x)
+
+    class State(TrainState):
+        batch_stats: dict
+
+    variables = Net().init(jax.random.key(0), jnp.zeros((2, 4)))
+    return (State.create(apply_fn=Net().apply, tx=tx, **variables),)
+
+
+def with_keys(start: Start) -> Start:
+    return lambda tx: (*start(tx), jax.random.key(0))
+
+
+# Calls that several jobs share
+
+ADAPT_FIRST = "adapt_then_combine"
+COMBINE_FIRST = "combine_then_adapt"
+
+
+def momentum() -> optax.GradientTransformation:
+    return optax.sgd(0.05, momentum=0.9)
+
+
+def nesterov() -> optax.GradientTransformation:
+    return optax.sgd(0.7, momentum=0.9, nesterov=True)
+
+
+def adamw(first: float, last: float, steps: int, **options: Any) -> Any:
+    schedule = optax.linear_schedule(first, last, steps)
+    return optax.adamw(schedule, weight_decay=0.1, **options)
+
+
+def worker_adamw(b1: float = 0.9) -> Any:
+    schedule = optax.linear_schedule(0.05, 0.01, 40)
+    options = {"b2": 0.99, "eps": 1e-8, "weight_decay": 0.1, "nesterov": False}
+    return dj.worker_adamw(schedule, b1=b1, num_workers=4, **options)
+
+
+def lazy_ring(n: int = 8, share: float = 0.5) -> topology.Topology:
+    return topology.ring(n).lazy(share)
+
+
+def slow_worker(n: int) -> Any:
+    return dj.traces.from_speeds([1.0] * (n - 1) + [3.0], 40, jitter=0.0)
+
+
+def d_psgd(optimizer: Any, graph: topology.Topology) -> Any:
+    return dj.d_psgd(optimizer, graph, order=COMBINE_FIRST)
+
+
+def detag(optimizer: Any, graph: topology.Topology, **options: Any) -> Any:
+    root = math.sqrt(1 - graph.second_eigenvalue**2)
+    usual = {"gossip_momentum": (1 - root) / (1 + root), "when": "every_step"}
+    return dj.detag(optimizer, graph, **{"local_steps": None} | usual | options)
+
+
+def detached_sgd(optimizer: Any, variant: str) -> Any:
+    block = compression.random_block(4)
+    return dj.detached_sgd(optimizer, block, variant=variant, detach=0.3, period=1)
+
+
+def apam(trace: Any) -> Any:
+    return dj.apam(0.05, trace, b1=0.9, b2=0.999, eps=1e-8)
+
+
+def diloco(optimizer: Any, period: int, **options: Any) -> Any:
+    usual = {"outer": nesterov(), "fragments": 1, "delay": 0, "blend": 0.0}
+    return dj.diloco(optimizer, period=period, **usual | options)
+
+
+def quantized(stochastic: bool) -> Any:
+    codec = compression.quantize(4, stochastic=stochastic)
+    return dj.error_feedback(codec, detach=0.0, feedback=1.0)
+
+
+def d_grab(num_examples: int, n: int) -> Any:
+    return dj.d_grab(num_examples, n, odd_batches=False, sketch=None, gathered=False)
+
+
+def send_less(optimizer: Any, ratio: int, num_steps: int | None, rule: str) -> Any:
+    """`rule` is the value of `outer`, followed by the options that are True."""
+    outer, *options = rule.split()
+    return dj.send_less(
+        optimizer,
+        ratio=ratio,
+        num_steps=num_steps,
+        outer=outer,
+        streaming="streaming" in options,
+        different_data="different_data" in options,
+    )
+
+
+# The jobs, by the commit that has saved them
+
+HUBS = {"hub": 4, "worker": 2}
+TINY = arrays(b=(2,), w=(4, 2))
+
+
+def tiny(algorithm: Callable[[], Any], workers: Any = 8, **options: Any) -> Job:
+    return Job(algorithm, TINY, workers, **options)
+
+
+def gossiping_net(saved_as: Literal["tuple", "split"]) -> Job:
+    def algorithm() -> Any:
+        return d_psgd(optax.adam(0.01), topology.ring(8))
+
+    return Job(algorithm, in_nnx(normalized_net), 8, "loader", saved_as=saved_as)
+
+
+def simulated_peers() -> Any:
+    trace = dj.peers.simulate(lazy_ring(), [1.0] * 7 + [2.6], 30, staleness=None)
+    return dj.peers.replay(momentum(), lazy_ring(), trace)
+
+
+def delayed_chain() -> Any:
+    return optax.chain(
+        dj.zero_nonfinite_updates(),
+        dj.delay_gradients(2),
+        dj.average_gradients(),
+        dj.amsgrad(0.05, b1=0.9, b2=0.999, eps=1e-8),
+        dj.iterate_averaging(0.5),
+    )
+
+
+def top_quarter() -> Any:
+    return compression.top_k(ratio=4, whole_model=False)
+
+
+JOBS: dict[str, dict[str, Job]] = {}
+JOBS["ce9a44b"] = {
+    "all_reduce_sgd": tiny(lambda: dj.all_reduce_sgd(optax.adamw(0.05))),
+    "d_psgd": Job(
+        lambda: d_psgd(optax.adam(0.05), topology.one_peer_exponential(8)),
+        with_keys(TINY),
+        8,
+    ),
+    "d2": tiny(lambda: dj.d2(0.1, lazy_ring(), period=1, order=ADAPT_FIRST)),
+    "d2_period": tiny(lambda: dj.d2(0.1, lazy_ring(), period=3, order=ADAPT_FIRST)),
+    "extra": tiny(lambda: dj.d2(0.1, lazy_ring(), period=1, order=COMBINE_FIRST)),
+    "dsgt": tiny(lambda: dj.dsgt(optax.adam(0.05), lazy_ring(), order=COMBINE_FIRST)),
+    "detag": tiny(lambda: detag(momentum(), lazy_ring(), rounds=3)),
+    "detag_phase_end": tiny(
+        lambda: detag(0.1, lazy_ring(), rounds=3, when="phase_end")
+    ),
+    "defacto": tiny(lambda: dj.defacto(0.1, lazy_ring(), rounds=4)),
+    "k_gt": tiny(lambda: dj.k_gt(0.1, lazy_ring(), period=3)),
+    "qg_dsgdm": tiny(
+        lambda: dj.qg_dsgdm(0.1, lazy_ring(), momentum=0.9, nesterov=False)
+    ),
+    "sgp": tiny(lambda: dj.sgp(momentum(), topology.from_matrix(lazy_ring().matrix))),
+    "local_sgd": tiny(lambda: dj.local_sgd(momentum(), period=3, fragments=1)),
+    "scaffold": tiny(lambda: dj.scaffold(0.1, period=3)),
+    "slowmo": tiny(
+        lambda: dj.slowmo(
+            momentum(), period=3, slow_momentum=0.5, slow_rate=1.0, learning_rate=0.05
+        )
+    ),
+    "diloco": tiny(lambda: diloco(optax.adamw(0.05), 3)),
+    "streaming": tiny(
+        lambda: diloco(
+            optax.adamw(0.05), 6, fragments=3, delay=1, exchange=quantized(True)
+        )
+    ),
+    "noloco": tiny(
+        lambda: diloco(
+            optax.adamw(0.05),
+            3,
+            outer=optax.sgd(0.7, 0.5),
+            topology=topology.random_matching(8),
+        )
+    ),
+    # That commit had swapped the names of these two.
+    "def_a": tiny(lambda: detached_sgd(momentum(), "DEF-A")),
+    "def": tiny(lambda: detached_sgd(momentum(), "DEF")),
+    "ef_sgd": tiny(
+        lambda: dj.ef_sgd(momentum(), compression.sign(), period=1, evaluate="shared")
+    ),
+    "ef21": tiny(lambda: dj.ef21(0.05, top_quarter())),
+    "cser": tiny(lambda: dj.cser(momentum(), compression.random_block(4), period=4)),
+    "powersgd": tiny(lambda: dj.powersgd(momentum(), rank=1)),
+    "sgd_ia": tiny(lambda: dj.sgd_ia(momentum(), ratio=4, detach=0.3)),
+    "choco_sgd": tiny(
+        lambda: dj.choco_sgd(
+            0.05, lazy_ring(), top_quarter(), consensus_rate=0.3, order=ADAPT_FIRST
+        )
+    ),
+    "beer": tiny(lambda: dj.beer(0.05, lazy_ring(), top_quarter(), consensus_rate=0.3)),
+    "sparta": tiny(lambda: dj.sparta(optax.adamw(0.05), compression.random_k(200))),
+    "demo": tiny(lambda: dj.demo(0.01)),
+    "apam": tiny(lambda: apam(slow_worker(8))),
+    "apam_late": tiny(lambda: apam(dj.traces.uniform_delay(3, 40, num_workers=8))),
+    "peers": tiny(simulated_peers),
+    "accumulate": tiny(lambda: dj.accumulate(d_psgd(optax.adam(0.05), lazy_ring()), 2)),
+    "chain": tiny(delayed_chain),
+    "storm": tiny(
+        lambda: optax.chain(
+            dj.storm(0.1), dj.dsgt(0.1, lazy_ring(), order=COMBINE_FIRST)
+        ),
+        keyword="grad_fn",
+    ),
+    "proximal": tiny(
+        lambda: optax.chain(
+            dj.proximal_term(0.1, period=3), dj.local_sgd(0.1, period=3)
+        )
+    ),
+    "nesterov": tiny(
+        lambda: optax.chain(dj.average_gradients(), dj.delayed_nesterov(0.1, 3))
+    ),
+    "hl_sgd": tiny(lambda: dj.hl_sgd(0.1, 4, tau=2, q=2), HUBS),
+    "mll_sgd": tiny(
+        lambda: dj.mll_sgd(0.1, topology.ring(4), tau=2, q=2, rates=[[1.0, 0.5]] * 4),
+        HUBS,
+    ),
+    "mll_sgd_shares": tiny(
+        lambda: dj.mll_sgd(0.1, topology.ring(4), tau=2, q=2, shares=[[0.15, 0.1]] * 4),
+        HUBS,
+    ),
+    "d_grab": tiny(lambda: optax.chain(d_grab(8, 8), optax.sgd(0.1)), reads="examples"),
+    "grab": tiny(
+        lambda: optax.chain(dj.grab(8), dj.average_gradients(), optax.sgd(0.1)),
+        reads="examples",
+    ),
+    "reshuffling": tiny(
+        lambda: optax.chain(dj.random_reshuffling(8), d_psgd(0.1, lazy_ring())),
+        reads="examples",
+    ),
+    "nnx": gossiping_net("tuple"),
+    "nnx_split": gossiping_net("split"),
+    "linen": Job(lambda: diloco(optax.adamw(0.01), 3), linen_state, 8, "loader"),
+}
+
+MATRIX = listed((8, 4))
+JOBS["d31333f"] = {
+    "weights": Job(
+        lambda: dj.accumulate(dj.all_reduce_sgd(momentum()), 3),
+        MATRIX,
+        4,
+        keyword="weight",
+    ),
+    "mtgc": Job(lambda: dj.mtgc(0.1, tau=2, q=2), MATRIX, {"hub": 2, "worker": 2}),
+    "ringmaster": Job(
+        lambda: dj.asynchronous(dj.ringmaster(momentum(), threshold=3), slow_worker(4)),
+        MATRIX,
+        4,
+    ),
+    "ringleader": Job(
+        lambda: dj.asynchronous(dj.ringleader(momentum(), 4), slow_worker(4)), MATRIX, 4
+    ),
+    "halving": Job(
+        lambda: optax.chain(dj.kernel_halving(8, 4, epochs=5), momentum()),
+        MATRIX,
+        4,
+        "examples",
+    ),
+    "arc": Job(lambda: dj.ef21(0.05, compression.arc_top_k(4, rank=1)), MATRIX, 4),
+    "many_leaves": Job(
+        lambda: diloco(momentum(), 3, exchange=quantized(False)),
+        listed(*[(2,)] * 16),
+        4,
+    ),
+    "nnx": Job(lambda: dj.local_sgd(0.02, period=3), in_nnx(frozen_net), 4),
+}
+
+
+def own_rule(algorithm: Callable[[], Any], start: Start, workers: int) -> Job:
+    return Job(algorithm, start, workers, is_exact=False)
+
+
+def old_send_less(ratio: int, num_steps: int, rule: str) -> Callable[[], Any]:
+    return lambda: send_less(adamw(0.05, 0.01, 30), ratio, num_steps, rule)
+
+
+def delayed_stream() -> Any:
+    exchange = dj.stream_changes(period=4, fragments=2, delay=2, num_steps=40)
+    return optax.chain(adamw(0.05, 0.01, 30), exchange)
+
+
+def schedule_free_flat() -> Any:
+    optimizer = dj.follow_exchanges(optax.contrib.schedule_free_adamw(0.05))
+    return send_less(optimizer, 24, None, "flat")
+
+
+JOBS["55e4256"] = {
+    "send_less": own_rule(old_send_less(60, 24, "adaptive"), arrays(kernel=(8, 4)), 4),
+    "different_data": own_rule(
+        old_send_less(30, 24, "adaptive different_data"), arrays(kernel=(8, 4)), 4
+    ),
+}
+JOBS["c1d3086"] = {
+    "streaming": own_rule(
+        old_send_less(30, 40, "adaptive streaming"), arrays(kernel=(4, 16)), 2
+    ),
+    "different_data": own_rule(
+        old_send_less(15, 40, "adaptive streaming different_data"),
+        arrays(kernel=(4, 16)),
+        2,
+    ),
+    "delay": own_rule(delayed_stream, arrays(kernel=(4, 16)), 2),
+}
+JOBS["38ec3be"] = {
+    "flat": own_rule(
+        lambda: send_less(adamw(0.05, 0.01, 200), 24, 200, "flat"),
+        arrays(kernel=(5, 32, 16)),
+        6,
+    ),
+    "schedule_free": own_rule(
+        schedule_free_flat, in_nnx(lambda: kernel_net(5, 32, 16)), 2
+    ),
+}
+JOBS["5fd0ea6"] = {
+    "flat_streaming": own_rule(
+        lambda: send_less(adamw(0.01, 0.005, 200), 40, 200, "flat streaming"),
+        arrays(kernel=(4, 32, 32)),
+        3,
+    ),
+}
+
+LAYER = arrays(bias=(3,), kernel=(2, 3))
+
+
+def detag_with_momentum(when: str) -> Any:
+    sgd = optax.sgd(0.1, momentum=0.5)
+    return detag(sgd, lazy_ring(4, 0.3), rounds=3, gossip_momentum=0.4, when=when)
+
+
+def ordered_sgd() -> Any:
+    return optax.chain(d_grab(10, 4), optax.sgd(0.1, momentum=0.5))
+
+
+def predicting_master() -> Any:
+    return dj.weight_prediction(adamw(0.1, 0.02, 40, b2=0.8), steps=4)
+
+
+JOBS["e6c648f"] = {
+    "every_step": Job(lambda: detag_with_momentum("every_step"), LAYER, 4),
+    "phase_end": Job(lambda: detag_with_momentum("phase_end"), LAYER, 4),
+    "microbatches": Job(ordered_sgd, LAYER, 4, "microbatches"),
+}
+JOBS["57d0f7a"] = {
+    "local_steps": Job(
+        lambda: detag(
+            adamw(0.1, 0.02, 40, b2=0.8), lazy_ring(4, 0.1), local_steps=3, rounds=2
+        ),
+        LAYER,
+        4,
+    ),
+    "prediction": Job(
+        lambda: dj.asynchronous(predicting_master(), dj.traces.round_robin(4, 18)),
+        LAYER,
+        4,
+    ),
+    "seeded": Job(ordered_sgd, LAYER, 4, "microbatches", seed=7),
+}
+
+WIDE_LAYER = arrays(bias=(16,), kernel=(32, 16))
+SPECS = {"bias": jax.P("fsdp"), "kernel": jax.P("fsdp")}
+
+
+def paper(algorithm: Callable[[], Any], workers: Any = 4) -> Job:
+    return Job(algorithm, arrays(bias=(4,), kernel=(8, 4)), workers, "loader")
+
+
+def with_rule(rule: str, start: Start = WIDE_LAYER) -> Job:
+    def algorithm() -> Any:
+        ratio = 30 if "different_data" in rule else 60
+        return send_less(worker_adamw(), ratio, 40, rule)
+
+    return Job(algorithm, start, 4, "loader", is_exact=False)
+
+
+def sharded_d_grab() -> Any:
+    clip = optax.clip_by_global_norm(1.0)
+    return optax.chain(dj.sharded(d_grab(10, 4), SPECS), clip, adamw(0.05, 0.01, 40))
+
+
+JOBS["cdcfd4b"] = {
+    "detag": paper(
+        lambda: detag(worker_adamw(), topology.ring(4), local_steps=3, rounds=2)
+    ),
+    "def": paper(lambda: detached_sgd(worker_adamw(b1=0.0), "DEF")),
+    "def_a": paper(lambda: detached_sgd(worker_adamw(b1=0.0), "DEF-A")),
+    "d_grab": Job(
+        lambda: optax.chain(d_grab(10, 4), worker_adamw()),
+        LAYER,
+        4,
+        "microbatches",
+        seed=3,
+    ),
+    "d_grab_sharded": Job(
+        sharded_d_grab, WIDE_LAYER, 4, "microbatches", seed=3, is_sharded=True
+    ),
+    "apam": paper(
+        lambda: dj.asynchronous(
+            dj.weight_prediction(worker_adamw(), steps=4), slow_worker(4)
+        )
+    ),
+    "mll_sgd": paper(
+        lambda: dj.mll_sgd(worker_adamw(), topology.complete(2), tau=2, q=2, rates=1.0),
+        {"hub": 2, "worker": 2},
+    ),
+    "mean": with_rule("mean"),
+    "mean_different_data": with_rule("mean different_data"),
+    "mean_nnx": with_rule("mean", in_nnx(lambda: kernel_net(32, 16))),
+    "adaptive": with_rule("adaptive"),
+    "adaptive_streaming": with_rule("adaptive streaming"),
+    "flat": with_rule("flat"),
+    "flat_streaming": with_rule("flat streaming"),
+}
+
+# The engine's master, parameters, and number of workers, by the commit.
+ENGINES: dict[str, Callable[[], tuple[Any, Any, int]]] = {
+    "ce9a44b": lambda: (optax.adam(0.05), np.zeros(2, "float32"), 1),
+    "d31333f": lambda: (dj.ringleader(optax.adam(0.05), 1), np.zeros(2, "float32"), 1),
+    "e6c648f": lambda: (
+        dj.amsgrad(
+            optax.linear_schedule(0.1, 0.02, 40),
+            b1=0.9,
+            b2=0.8,
+            eps=1e-8,
+            weight_decay=0.01,
+        ),
+        LAYER(optax.identity())[0],
+        3,
+    ),
+    "57d0f7a": lambda: (predicting_master(), LAYER(optax.identity())[0], 3),
+}
