@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Iterator
 from typing import Any
 
+from decentral_jax._core.redaction import redacted_address
 from decentral_jax._core.wording import printable
 from decentral_jax.sites._protocol import _probe
 from decentral_jax.sites._protocol._requests import (
@@ -26,7 +27,7 @@ PATIENCE = 5.0  # seconds for the first requests, and for the clean-up
 
 def check(address: str) -> int:
     """Prints a report on a store, and returns the exit code."""
-    _say(f"store: {address}")
+    _say(f"store: {redacted_address(address)}")
     try:
         with _opened(address) as store, contextlib.closing(Driver(store)) as driver:
             trial = _Trial(driver)

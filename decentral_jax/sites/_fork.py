@@ -125,7 +125,7 @@ def fork(
     is_same &= ("data" in found) == continue_data
     if not (is_same and origin.items() <= found.items()):
         raise ValueError(
-            f"{target} holds another run already: pass an empty folder or prefix."
+            f"{new.address} holds another run already: pass an empty folder or prefix."
         )
     return found["first_step"]
 

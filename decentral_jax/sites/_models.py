@@ -142,7 +142,8 @@ def checked_at(at: int | str | None) -> int | str | None:
 def _follow(store: Any, like: PyTree, every: int) -> Iterator[tuple[int, PyTree]]:
     with contextlib.closing(_Visit(store, like)) as visit:
         if not visit.ask(Reader.has_run):
-            logger.warning("%s holds no run yet: waiting for one", store)
+            address = visit.ask(lambda reader: reader.address)
+            logger.info("%s holds no run yet: waiting for one", address)
         while not visit.ask(Reader.has_run):
             time.sleep(_reader.POLL)
         visit.check_like()

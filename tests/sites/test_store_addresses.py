@@ -99,6 +99,7 @@ def test_a_folder_stays_the_same_in_another_directory(wrap, tmp_path, monkeypatc
 )
 def test_the_providers_variables_reach_the_client(url, prefix, monkeypatch, caplog):
     """Opening a store sends nothing."""
+    caplog.set_level("INFO", "decentral_jax.sites")
     variables = {
         "AWS_ACCESS_KEY_ID": "test",
         "AWS_SECRET_ACCESS_KEY": "test",

@@ -5,6 +5,7 @@ import os
 from pathlib import Path
 from typing import Any
 
+from decentral_jax._core.redaction import check_no_keys
 from decentral_jax._core.urls import check_not_url, cut_at_delimiter
 from decentral_jax.sites._runtime._errors import said_by
 
@@ -54,8 +55,8 @@ def open_store(address: Any, *, create: bool) -> Any:
     if not isinstance(address, str | os.PathLike):
         if not type(address).__module__.startswith("obstore"):
             raise TypeError(
-                f"store must be a URL, a folder, or a store of obstore, got "
-                f'{address!r}: pass, for example, "s3://bucket/run".'
+                "store must be a URL, a folder, or a store of obstore, got "
+                f'{type(address).__name__}: pass, for example, "s3://bucket/run".'
             )
         return address
     text = os.fspath(address)
@@ -67,6 +68,7 @@ def open_store(address: Any, *, create: bool) -> Any:
 
 def folder_of(address: str) -> Path | None:
     """Returns the folder that an address names; None for the URL of a bucket."""
+    check_no_keys("store", address)
     text = address.removeprefix("file://")
     if "://" in text:
         return None
@@ -100,8 +102,8 @@ def _open_url(url: str) -> Any:
         raise ValueError(
             f"store has a {delimiter!r} after {start!r}, which ends the path of a URL, "
             "so several addresses would name one run. For a run of its own, write "
-            f'"%23" for each "#", and "%3F" for each "?". If an earlier version has '
-            f"stored a run through this address, pass {start!r} to open it."
+            f'"%23" for each "#", and "%3F" for each "?". If a run has been stored '
+            f"through this address, pass {start!r} to open it."
         )
     # This variable counts for all providers.
     allow_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("true", "1")
@@ -114,7 +116,7 @@ def _open_url(url: str) -> Any:
         raise ValueError(
             f"store={url!r} cannot be opened: pass a URL such as "
             f'"s3://bucket/run", or a folder, and check its variables: {said_by(error)}'
-        ) from error
+        ) from None
     # Given any options, obstore ignores all of the environment's. Add them back.
     prefix = PREFIXES.get(type(store))
     for option in CLIENT_OPTIONS if prefix else ():
@@ -125,6 +127,11 @@ def _open_url(url: str) -> Any:
                 store = from_url(url, client_options=extended, retry_config=RETRIES)
                 options = extended
             except (ValueError, obstore.exceptions.BaseError) as error:
+                if option.startswith("proxy"):
+                    raise ValueError(
+                        f"{name} cannot be used: correct it, or unset it. It says: "
+                        f"{said_by(error)}"
+                    ) from None
                 # Other programs read some of these names, in other formats.
-                logger.warning("%s is ignored: %s", name, said_by(error))
+                logger.info("%s is ignored: %s", name, said_by(error))
     return store

@@ -4,6 +4,8 @@ import os
 import re
 from typing import Any, Literal, NamedTuple
 
+from decentral_jax._core.redaction import redacted
+
 Action = Literal["read", "write", "list", "delete"]
 # When a failed request is repeated: always; if the store has allowed the same action
 # before; or if, in addition, the client can get new keys.
@@ -196,8 +198,8 @@ def _has_fixed_token(store: Any) -> bool:
 
 
 def said_by(error: BaseException) -> str:
-    """Returns an error's text in one line, without obstore's dump of its sources."""
-    text, _, dump = str(error).partition("\n\nDebug source:")
+    """Returns an error's text in one line, without secrets and obstore's dump."""
+    text, _, dump = redacted(error).partition("\n\nDebug source:")
     text = " ".join(re.sub(r"<\?xml.*?\?>", "", text).split())[:1000]
     # Only the dump says why a connection has failed.
     reasons = re.findall(r'(?:message: "|InvalidCertificate\(\s*)([\w ]+)', dump)

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from decentral_jax._core.redaction import redacted_address
 from decentral_jax.sites import _files as files
 from decentral_jax.sites import _settings
 from decentral_jax.sites._arrays import _plain_model
@@ -57,6 +58,7 @@ class Reader:
     """The run at an address, until `close`.
 
     Attributes:
+      address: For messages.
       patience: Seconds for which to retry if the store fails.
       manifest: Its content, once `has_run` has found it.
     """
@@ -64,7 +66,7 @@ class Reader:
     def __init__(
         self, store: Any, patience: float = FIRST_PATIENCE, *, create: bool = False
     ):
-        self._address = store
+        self.address = redacted_address(store)
         self._driver = Driver(open_store(store, create=create))
         self.patience = patience
         self.manifest = b""
@@ -92,7 +94,7 @@ class Reader:
     def settings(self) -> Settings:
         """The checked manifest. Raises a `ValueError` if there is none."""
         if not self.has_run():
-            raise ValueError(f"{self._address} holds no run: pass the address of one.")
+            raise ValueError(f"{self.address} holds no run: pass the address of one.")
         return _settings.checked(parse_manifest(self.manifest))
 
     def follower(self, until: float = math.inf) -> Follower:

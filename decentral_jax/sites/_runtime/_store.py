@@ -157,7 +157,7 @@ class Driver:
                 failure = _errors.explain(error, action)
                 has_worked = right in self._has_worked
                 if not _errors.is_retried(failure.cause, has_worked, self._store):
-                    raise failure from error
+                    raise failure from None  # the client's error may hold secrets
                 if not isinstance(error, TimeoutError) and await self._is_taken(
                     request
                 ):
@@ -165,7 +165,7 @@ class Driver:
                 # With any patience, one long attempt is not the only one.
                 is_owed_a_retry = patience > 0 and pause == 0
                 if time.monotonic() - start >= patience and not is_owed_a_retry:
-                    raise _errors.explain(error, action, patience) from error
+                    raise _errors.explain(error, action, patience) from None
                 if isinstance(error, TimeoutError):
                     silence = min(2 * silence, LONGEST_SILENCE)
                 troubles.add(self._warn(failure))
