@@ -275,34 +275,14 @@ def check_nobody_missing(extra_args: Mapping[str, Any], who: str) -> None:
         )
 
 
-RENAME_WORKER_WEIGHT = (
-    "If worker_weight is meant for a transformation of your own, rename that keyword, "
-    "because this library reads it, too."
-)
-_WEIGH = (
-    "call update without it, or use all_reduce_sgd, local_sgd, or diloco without a "
-    "topology"
-)
-# These are chained with an average that reads the weights, and would work against it.
-_NEED_EQUAL_WEIGHTS = ("drift_correction",)
-
-
-def check_weights_count(
-    extra_args: Mapping[str, Any], who: str, weighted: bool = False
-) -> None:
-    """Warns if a transformation that communicates gets a weight in vain.
-
-    `weighted` tells that it reads `worker_weight`. A user's transformation in the same
-    chain may read that, too, so this is usually no error.
-    """
-    if not weighted and extra_args.get("worker_weight") is not None:
-        if who in _NEED_EQUAL_WEIGHTS:
-            raise ValueError(
-                f"{who} cannot weigh workers, but received worker_weight: {_WEIGH}."
-            )
-        warn_once(
-            f"{who} cannot weigh workers, and ignores worker_weight: {_WEIGH}. "
-            + RENAME_WORKER_WEIGHT
+def check_weights_count(extra_args: Mapping[str, Any], who: str) -> None:
+    """Checks that `worker_weight` is not passed to what cannot weigh its workers."""
+    if extra_args.get("worker_weight") is not None:
+        raise ValueError(
+            f"{who} cannot weigh workers, but received worker_weight: call update "
+            "without it, or use all_reduce_sgd, detag, detached_sgd, mll_sgd, "
+            "send_less without different_data, or local_sgd or diloco without a "
+            "topology. To weigh only the batches of dj.accumulate, pass weight instead."
         )
 
 
@@ -383,10 +363,9 @@ def check_flag(name: str, value: jax.typing.ArrayLike) -> jax.Array:
 def check_weight(name: str, value: Any) -> jax.Array:
     """Returns a weight as a float32 scalar. A negative one counts as 0."""
     if jnp.shape(value):
-        rename = f" {RENAME_WORKER_WEIGHT}" if name == "worker_weight" else ""
         raise ValueError(
             f"{name} must be one number per worker, got shape {jnp.shape(value)}: "
-            f"pass the sum over the batch, such as mask.sum().{rename}"
+            "pass the sum over the batch, such as mask.sum()."
         )
     value = jnp.asarray(value, jnp.float32)
     return jnp.where(value > 0, value, 0)

@@ -1,6 +1,5 @@
 """What most transformations check: their arguments, and the optimizers in them."""
 
-import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -55,9 +54,6 @@ def checked(
     field `inner` or `outer`; a compressor in `average_compressed`, whose state is the
     field `memory`; and a codec in `encoded_tree`.
     """
-    # Only an update that names the argument loses it: others may pass it on.
-    arguments = inspect.signature(update_fn).parameters
-    ignores_weight = not weighted and "worker_weight" in arguments
     if elementwise:
         update_fn = on_stacks(update_fn, needs_params)
 
@@ -71,10 +67,8 @@ def checked(
     def update(updates, state, params=None, **extra_args):
         if sends and not active:
             check_nobody_missing(extra_args, name)
-        if sends:
-            check_weights_count(extra_args, name, weighted)
-        if ignores_weight:
-            extra_args.pop("worker_weight", None)
+        if sends and not weighted:
+            check_weights_count(extra_args, name)
         if needs_params:
             require_params(params, name)
         if allows_complex:

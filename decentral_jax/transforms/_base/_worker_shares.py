@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
+from decentral_jax._core.checks import check_weight
 from decentral_jax._core.numbers import PyTree, weighted, widest
 
 
@@ -19,3 +20,18 @@ def times_share(
     mean = WorkerAxis.bind(axis_name).mean_of_few(weight)
     share = jnp.where(mean > 0, weight / mean, if_all_zero)
     return jax.tree.map(lambda x: weighted(x, share), tree), share
+
+
+def weighted_gradients(
+    gradients: PyTree, worker_weight: jax.typing.ArrayLike | None, axis_name: AxisName
+) -> PyTree:
+    """Scales a worker's gradients by its share of this step's `worker_weight`.
+
+    This suits an algorithm whose optimizer sees a mean over the workers. A worker's own
+    Adam would cancel the factor. Gradients of weight 0 become 0, even if they are NaN.
+    The shares take an all-reduce of one number; without a weight, nothing happens.
+    """
+    if worker_weight is None:
+        return gradients
+    weight = check_weight("worker_weight", worker_weight)
+    return times_share(gradients, weight, axis_name, if_all_zero=0)[0]

@@ -35,7 +35,10 @@ from decentral_jax.mixing import average, mix
 from decentral_jax.topology import AnyTopology, check_topology
 from decentral_jax.transforms._base._checked import check_exchange, checked, states_in
 from decentral_jax.transforms._base._stacks import Elementwise, Stacks, on_leaves
-from decentral_jax.transforms._base._worker_shares import times_share
+from decentral_jax.transforms._base._worker_shares import (
+    times_share,
+    weighted_gradients,
+)
 from decentral_jax.transforms._error_feedback._def import DetachedState
 from decentral_jax.transforms._local_steps._agreement import AgreementState
 from decentral_jax.transforms._local_steps._fragments import (
@@ -83,9 +86,7 @@ def average_gradients(
 
     def update_fn(updates, state, params, *, worker_weight=None, **extra_args):
         check_dtypes("updates", updates, jnp.inexact)
-        if worker_weight is not None:
-            weight = check_weight("worker_weight", worker_weight)
-            updates, _ = times_share(updates, weight, axis_name, if_all_zero=0)
+        updates = weighted_gradients(updates, worker_weight, axis_name)
         return average(updates, axis_name, wire_dtype=wire_dtype), state
 
     return checked(
