@@ -95,5 +95,4 @@ def gradient_differences(
         like="estimate",
         needs_params=False,
         elementwise=True,
-        equal_along=axis_name,
     )

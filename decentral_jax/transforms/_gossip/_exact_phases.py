@@ -12,7 +12,6 @@ from decentral_jax._core.checks import check_axis_name, check_int
 from decentral_jax._core.numbers import (
     advance,
     is_narrow,
-    mark_one_start,
     wide,
     wide_zeros,
 )
@@ -100,7 +99,6 @@ def exact_phases(
         return ExactPhasesState(jnp.zeros([], jnp.int32), zeros, inner.init(params))
 
     def update_fn(updates, state, params, **extra_args):
-        mark_one_start(params, axis_name, state.count)
         axis = WorkerAxis.bind(axis_name)
         step = axis.unvmap(state.count) % phase
 

@@ -227,7 +227,7 @@ def exact_diffusion(
         adapt_first = order == "adapt_then_combine"
 
         def begin(mean):
-            return starting_copy(mean, params, state.count, axis_name)
+            return starting_copy(mean, params, state.count)
 
         def alone(correction, mean):
             # Only the first step of a period asks whether it is the first of the run.
