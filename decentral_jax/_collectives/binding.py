@@ -23,7 +23,7 @@ from jax import lax
 
 from decentral_jax._collectives import devices
 from decentral_jax._collectives.model_axes import model_axes
-from decentral_jax._core.checks import check_axis_name, warn_inside_multi_steps
+from decentral_jax._core.checks import check_axis_name
 from decentral_jax._core.jax_private import bound_axis_names
 from decentral_jax._core.numbers import PyTree, equal_on_all_workers
 from decentral_jax._core.varying import (
@@ -70,24 +70,6 @@ class BoundAxis:
 
     @classmethod
     def bind(cls, axis_name: AxisName) -> Self:
-        """Returns the axis of a name, for code that communicates along it."""
-        axis = cls._look_up(axis_name)
-        if axis.size > 1:
-            warn_inside_multi_steps()
-        return axis
-
-    @classmethod
-    def bind_or_all(cls, axis_name: AxisName) -> Self:
-        """Returns the axis. An unbound "workers" stands for all of `dj.Workers`."""
-        try:
-            return cls.bind(axis_name)
-        except ValueError:
-            if axis_name != "workers" or ALL_WORKERS.value is None:
-                raise
-        return cls.bind(ALL_WORKERS.value)
-
-    @classmethod
-    def _look_up(cls, axis_name: AxisName) -> Self:
         """Looks up the mesh axes and `vmap` axes that a name is bound to."""
         check_axis_name(axis_name)
         names = axis_name if isinstance(axis_name, tuple) else (axis_name,)
@@ -120,10 +102,20 @@ class BoundAxis:
         return cls(axis_name, *axes, num_devices, num_virtual, ordered)
 
     @classmethod
+    def bind_or_all(cls, axis_name: AxisName) -> Self:
+        """Returns the axis. An unbound "workers" stands for all of `dj.Workers`."""
+        try:
+            return cls.bind(axis_name)
+        except ValueError:
+            if axis_name != "workers" or ALL_WORKERS.value is None:
+                raise
+        return cls.bind(ALL_WORKERS.value)
+
+    @classmethod
     def bind_if_any(cls, axis_name: AxisName) -> Self:
         """Returns the axis; a single worker if it is not bound, and not needed."""
         try:
-            return cls._look_up(axis_name)
+            return cls.bind(axis_name)
         except ValueError:
             return cls(axis_name, (), (), 1, 1, True)
 

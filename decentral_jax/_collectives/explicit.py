@@ -13,6 +13,7 @@ import jax
 import optax
 from jax.sharding import AxisType, PartitionSpec
 
+from decentral_jax._collectives.inner import KNOWS_PARTS, scope_on_parts
 from decentral_jax._core.jax_private import is_in_split_vmap
 from decentral_jax._core.numbers import PyTree, with_zeros_for_shapes
 
@@ -56,7 +57,8 @@ def split_by_xla(fn: Callable[..., PyTree], like: PyTree, *args: Any) -> PyTree:
     """
     mesh = jax.sharding.get_abstract_mesh()
     if not _needs_auto_axes(args):
-        return fn(*args)
+        with scope_on_parts(KNOWS_PARTS):
+            return fn(*args)
     auto = mesh.update_axis_types(dict.fromkeys(mesh.explicit_axes, AxisType.Auto))
     with jax.sharding.use_abstract_mesh(auto):
         results = fn(*_typed_like(args))

@@ -151,11 +151,21 @@ def names_in(entry: str | tuple[str, ...] | None) -> tuple[str, ...]:
     return entry if isinstance(entry, tuple) else (entry,)
 
 
+class Layout(NamedTuple):
+    """How `dj.sharded` splits the parameters."""
+
+    specs: dict[Any, PartitionSpec]  # by path, without axes of size 1
+    sizes: Mapping[str, int]  # of the inner axes
+    # Whether `init` is called outside of the map, to see which shapes follow the parts.
+    is_probe: bool
+
+
 class _Parts(NamedTuple):
     """Which inner axes split the arrays on whose parts an algorithm runs."""
 
     by_path: dict[Any, Axes]  # in a tree like the parameters
     by_id: dict[int, Axes]  # of arrays that have left their tree; see `as_leaves`
+    layout: Layout | None = None  # only in `dj.sharded`
 
 
 _PARTS = contextvars.ContextVar[_Parts | None]("parts", default=None)
@@ -175,14 +185,35 @@ def _present_parts() -> _Parts:
 
 
 def running_on_parts(
-    specs: PyTree, sizes: Mapping[str, int]
+    specs: PyTree, sizes: Mapping[str, int], is_probe: bool = False
 ) -> contextlib.AbstractContextManager[None]:
     """Marks that an algorithm runs on the parts that each device of a worker holds."""
+    specs = {path: reduced(x, sizes) for path, x in jax.tree.leaves_with_path(specs)}
     by_path = {
-        path: frozenset(n for entry in spec for n in names_in(entry) if sizes[n] > 1)
-        for path, spec in jax.tree.leaves_with_path(specs)
+        path: frozenset(name for entry in spec for name in names_in(entry))
+        for path, spec in specs.items()
     }
-    return _running_on(_Parts(by_path, {}))
+    return _running_on(_Parts(by_path, {}, Layout(specs, sizes, is_probe)))
+
+
+def running_on_whole_arrays() -> contextlib.AbstractContextManager[None]:
+    """Undoes `running_on_parts`, for code that is traced with whole arrays."""
+    return _running_on(_Parts({}, {}))
+
+
+def present_layout() -> Layout | None:
+    """Returns the layout of the `dj.sharded` around the caller, if there is one."""
+    return _present_parts().layout
+
+
+# Names of the scopes of traced code that does, and does not, know that it gets parts.
+KNOWS_PARTS = "knows_parts"
+EXPECTS_WHOLE = "expects_whole"
+
+
+def scope_on_parts(name: str) -> contextlib.AbstractContextManager[None]:
+    """Gives one of these names to the operations that are traced on parts."""
+    return jax.named_scope(name) if splitting_axes() else contextlib.nullcontext()
 
 
 def summing_over(axes: Axes) -> contextlib.AbstractContextManager[None]:
@@ -192,10 +223,10 @@ def summing_over(axes: Axes) -> contextlib.AbstractContextManager[None]:
 
 def as_leaves(tree: PyTree) -> contextlib.AbstractContextManager[None]:
     """Remembers how the arrays of a tree are split, for whoever gets only a list."""
-    by_path = _present_parts().by_path
+    by_path, _, layout = _present_parts()
     pairs = jax.tree.leaves_with_path(tree) if by_path else []
     by_id = {id(x): by_path[path] for path, x in pairs if path in by_path}
-    return _running_on(_Parts(by_path, by_id))
+    return _running_on(_Parts(by_path, by_id, layout))
 
 
 def _kinds() -> set[Axes]:

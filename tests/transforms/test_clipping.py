@@ -52,10 +52,22 @@ def test_a_split_model_is_clipped_as_optax_clips_the_whole(name, max_norm, warni
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
-def test_optaxs_clipping_of_parts_gets_a_warning(name, warnings):
-    optimizer = optax.chain(optax.clip_by_global_norm(0.5), optax.sgd(1.0))
-    split(ALGORITHMS[name](optimizer), [*ROWS])
-    assert "with dj.clip_by_global_norm" in warnings.text
+@pytest.mark.parametrize("leaves", [1, 2])
+@pytest.mark.parametrize(
+    "norm", [optax.clip_by_global_norm(0.5), optax.scale_by_trust_ratio()]
+)
+def test_optaxs_norm_of_parts_is_refused(norm, leaves, name):
+    with pytest.raises(ValueError, match=r"with dj\.clip_by_global_norm"):
+        split(ALGORITHMS[name](optax.chain(norm, optax.sgd(1.0))), [*ROWS[:leaves]])
+
+
+@pytest.mark.parametrize("scale", [0.0, 0.1, 10.0])
+def test_the_derivative_is_that_of_optax_and_exists_at_zero(scale):
+    def derivative(clip):
+        return jax.jacrev(lambda x: first_update(clip(1.0), x))(scale * GRADS[2][0])
+
+    expected = derivative(optax.clip_by_global_norm) if scale else np.eye(3)
+    np.testing.assert_allclose(derivative(dj.clip_by_global_norm), expected, atol=1e-6)
 
 
 def test_zeros_stay_zeros():

@@ -14,7 +14,6 @@ from decentral_jax._core.checks import (
     check_learning_rate,
     check_not_multi_steps,
     check_optimizer,
-    warn_once,
 )
 from decentral_jax._core.numbers import (
     LARGEST_COUNT,
@@ -24,11 +23,10 @@ from decentral_jax._core.numbers import (
 from decentral_jax._jaxpr_analysis.jaxprs import opened
 from decentral_jax.mixing import average
 from decentral_jax.topology import Topology, TopologySchedule
-from decentral_jax.transforms._base._checked import states_in
 from decentral_jax.transforms._base._guards import WAS_FINITE, as_guard_sees
-from decentral_jax.transforms._base._joint_norms import warn_of_split_norms
 from decentral_jax.transforms._base._master_weights import warn_of_master_weights
 from decentral_jax.transforms._base._stacks import Elementwise
+from decentral_jax.transforms._base._whole_model import on_whole_model
 
 Optimizer = optax.GradientTransformationExtraArgs
 # What the first argument of a named algorithm may be: an optimizer, or the learning
@@ -54,11 +52,6 @@ LINE_SEARCHES = {
     "ScaleByBacktrackingLinesearchState": "scale_by_backtracking_linesearch",
     "ScaleByZoomLinesearchState": "scale_by_zoom_linesearch",
 }
-MULTI_STEPS_INSIDE = (
-    "the optimizer holds optax.MultiSteps, but the algorithm around it counts each of "
-    "its calls as a step, and sends as often as without it: put dj.accumulate around "
-    "the algorithm instead, as in dj.accumulate(dj.all_reduce_sgd(optimizer), 4)."
-)
 
 
 def local_optimizer(
@@ -79,6 +72,8 @@ def local_optimizer(
     loss and its gradient. With `alone`, nothing else moves the parameters.
     """
     inner = optax.with_extra_args_support(_as_optimizer(optimizer, calls_per_step))
+    if not isinstance(inner, Elementwise):
+        inner = on_whole_model(inner)
     needs_check = not alone
 
     def init_fn(params):
@@ -89,8 +84,6 @@ def local_optimizer(
         if needs_check and jax.tree.leaves(params):
             needs_check = False
             warn_of_master_weights(inner, state, params)
-        if states_in(state, optax.MultiStepsState):
-            warn_once(MULTI_STEPS_INSIDE)
         return state
 
     def update_fn(updates, state, params=None, **extra_args: Any) -> Any:
@@ -104,9 +97,7 @@ def local_optimizer(
             extra_args["obj_fn"] = with_gradients(extra_args["obj_fn"], average_all)
         if alike is not None and callable(extra_args.get("grad_fn")):
             extra_args["grad_fn"] = _averaged(extra_args["grad_fn"], alike)
-        with_extras = functools.partial(inner.update, **extra_args)
-        warn_of_split_norms(with_extras, updates, state, params)
-        update = functools.partial(with_extras, updates, state, params)
+        update = functools.partial(inner.update, updates, state, params, **extra_args)
         value = extra_args.get("value")
         equal = alike is not None and isinstance(value, jax.Array)
         if equal and _reads_value(update, value):
@@ -221,7 +212,7 @@ def _as_optimizer(
         raise TypeError(
             f"optimizer must be an optax optimizer, got {type(optimizer).__name__}, as "
             "Keras has them: keep it in model.compile, and pass "
-            "callbacks=[dj.sites.trainers.keras(store, period=...)] to model.fit."
+            "callbacks=[dj.sites.trainers.keras(store)] to model.fit."
         )
     check_learning_rate(optimizer, "the learning rate passed as optimizer")
     if not callable(optimizer):

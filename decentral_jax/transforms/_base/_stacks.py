@@ -20,6 +20,7 @@ from decentral_jax._core.states import NO_PARAMETERS
 from decentral_jax.compression import Codec, Compressor
 from decentral_jax.compression._base import Encoded, encoded, encoded_stacks
 from decentral_jax.compression._low_rank import LowRank
+from decentral_jax.transforms._base._whole_model import on_whole_model
 
 
 @jax.tree_util.register_pytree_node_class
@@ -146,6 +147,8 @@ def on_leaves(
     Only an `Elementwise` optimizer gets stacks; its state may be stacked or not.
     """
     inner = optax.with_extra_args_support(optimizer)
+    if not isinstance(inner, Elementwise):
+        inner = on_whole_model(inner)
 
     def update(updates, state, params=None, **extra_args) -> Any:
         if not isinstance(updates, Stacks):

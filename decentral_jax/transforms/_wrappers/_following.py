@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from decentral_jax._core.checks import as_transformation, require_params
+from decentral_jax.transforms._base._whole_model import on_whole_model
 
 __all__ = ["FollowingState", "follow_exchanges"]
 
@@ -47,6 +48,7 @@ def follow_exchanges(
       >>> optimizer = dj.follow_exchanges(optax.contrib.schedule_free_adamw(1e-3))
     """
     inner = optax.with_extra_args_support(as_transformation("optimizer", optimizer))
+    inner = on_whole_model(inner)
 
     def init_fn(params):
         return FollowingState(jax.tree.map(jnp.copy, params), inner.init(params))

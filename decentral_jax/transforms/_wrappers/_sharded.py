@@ -1,7 +1,8 @@
 """Algorithms for workers whose arrays are split over several devices.
 
 XLA would run a transformation on whole arrays, and gather all their parts on each
-device first. Here, every device treats its own parts as if they were all there is.
+device first. Here, every device runs it on its own parts. Only the optimizer inside an
+algorithm sees the whole model; see `_base._whole_model`.
 """
 
 import functools
@@ -24,7 +25,7 @@ from decentral_jax._collectives.inner import (
 from decentral_jax._core.checks import check_optimizer, check_trees
 from decentral_jax._core.numbers import PyTree
 from decentral_jax.transforms._base._checked import states_in
-from decentral_jax.transforms._base._joint_norms import has_joint_norm
+from decentral_jax.transforms._base._partial_results import takes_part_for_whole
 from decentral_jax.transforms._local_steps._averaging import PeriodicAveragingState
 from decentral_jax.transforms._ordering._ordering import OrderingState, check_examples
 from decentral_jax.transforms._wrappers._accumulation import check_fits_in
@@ -32,9 +33,14 @@ from decentral_jax.transforms._wrappers._storm import StormState
 
 __all__ = ["sharded"]
 
-CHAIN_FIRST = (
-    "Chain it first, as in optax.chain(optax.clip_by_global_norm(1.0), "
-    "dj.sharded(...))."
+SEES_PARTS = (
+    "optimizer computes a norm, or another result of many entries, from one device's "
+    "part of the model. Pass that transformation to the algorithm, as in "
+    "dj.sharded(dj.all_reduce_sgd(optax.lamb(1e-3)), specs), and without "
+    "optax.flatten; or move it out of the wrapper, as in "
+    "optax.chain(optax.clip_by_global_norm(1.0), dj.sharded(...)). If it is there "
+    "already, its state cannot be split: leave out dj.sharded. To skip gradients that "
+    "are not finite, use dj.zero_nonfinite_updates()."
 )
 
 
@@ -49,8 +55,8 @@ def sharded(
     .. math::
        u_i^{(d)} = \mathrm{optimizer}\bigl(g_i^{(d)}\bigr),
 
-    where the optimizer exchanges arrays only with device :math:`d` of the other
-    workers. The wrapper gathers no array that `specs` splits.
+    where the algorithm exchanges arrays only with device :math:`d` of the other
+    workers.
 
     `specs` says how the parameters, and with them the optimizer's state, are split over
     a worker's devices. Pass one `jax.sharding.PartitionSpec` per array or subtree, or a
@@ -58,23 +64,18 @@ def sharded(
     array, even if it arrives split. You can write None for it, but a function must not
     return None.
 
-    SGD, Adam, plain gossip, averaging, local steps, and `dj.d_grab` give the same
-    results as with one device per worker, up to rounding. LAMB, Adafactor, Muon, most
-    compressors, and `dj.clipped_gossip` treat each shard separately, so their results
-    can differ.
-
-    Chain whatever needs a worker's whole gradient before this wrapper, as in
-    `optax.chain(optax.clip_by_global_norm(1.0), dj.sharded(...))`. Do not wrap an
-    optimizer that skips updates, because one device could skip while another does not.
-    :doc:`/reference/optimizers` lists the mistakes that the checks below miss.
+    The optimizer that you pass to an algorithm takes the steps of the unsplit model,
+    also if it is LAMB, Adafactor, or Muon, or if it clips. For a norm, the devices sum
+    one number. For a matrix product, each gathers the array. Most compressors and
+    `dj.clipped_gossip` treat each shard separately; see :doc:`/reference/optimizers`.
 
     Raises:
       ValueError: If the mesh has no axes within a worker, if `specs` names any other
         axis, or if `specs` does not match the parameters.
-      ValueError: If the optimizer contains `dj.storm`, `optax.apply_if_finite`, or an
-        `optax.MultiSteps` that skips updates.
-      ValueError: If `specs` splits any array, and the optimizer clips several arrays
-        with `optax.clip_by_global_norm`.
+      ValueError: If the optimizer contains `dj.storm`.
+      ValueError: If a transformation that needs whole arrays, such as
+        `optax.clip_by_global_norm`, is chained beside the algorithm. Pass it to the
+        algorithm, or chain it outside this wrapper.
       ValueError: If `dj.clipped_gossip`, `dj.ringleader`, or a compressor with
         `whole_model=True` gets a mix of split and unsplit arrays, or arrays split over
         different mesh axes.
@@ -98,15 +99,13 @@ def sharded(
     def init_fn(params):
         split = _Split.of(params, specs)
         states = split.state_specs(inner.init)
-        state = split.on_parts(inner.init, (split.specs,), states)(params)
+
+        def init(params):
+            with running_on_parts(split.specs, split.sizes):
+                return inner.init(params)
+
+        state = split.on_parts(init, (split.specs,), states)(params)
         check_fits_in(state, "sharded", StormState)
-        skips = [x.skip_state for x in states_in(state, optax.MultiStepsState)]
-        if states_in(state, optax.ApplyIfFiniteState) or jax.tree.leaves(skips):
-            raise ValueError(
-                "optimizer must not contain optax.apply_if_finite, or optax.MultiSteps "
-                "that skips updates, with which the devices of a worker would decide "
-                "differently: use dj.zero_nonfinite_updates() before the optimizer."
-            )
         return state
 
     def update_fn(updates, state, params=None, **extra_args):
@@ -122,18 +121,20 @@ def sharded(
             check_examples(updates, params, "an ordering transformation")
             of_updates = jax.tree.map(lambda x: PartitionSpec(None, *x), split.specs)
         states = split.state_specs(inner.init)
-        differ = any(len(reduced(x, split.sizes)) for x in jax.tree.leaves(split.specs))
+        given = of_updates, states, None if params is None else split.specs
+        are_split = [bool(len(reduced(x, split.sizes))) for x in jax.tree.leaves(given)]
         # A function, such as the loss of all parameters, cannot see a part of them.
         extra_args = {k: x for k, x in extra_args.items() if not callable(x)}
 
         def update(updates, state, params, extra_args):
             with running_on_parts(split.specs, split.sizes):
                 apply = functools.partial(inner.update, **extra_args)
-                if differ:
-                    _check_norms(apply, updates, state, params)
+                # With `jit`, the call does not trace it a second time.
+                apply = jax.jit(apply, inline=True)
+                if takes_part_for_whole(apply, (updates, state, params), are_split):
+                    raise ValueError(SEES_PARTS)
                 return apply(updates, state, params)
 
-        given = of_updates, states, None if params is None else split.specs
         return split.on_parts(update, (*given, PartitionSpec()), (split.specs, states))(
             updates, state, params, extra_args
         )
@@ -143,18 +144,6 @@ def sharded(
 
 def _one_example(gradients: jax.Array) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(gradients.shape[1:], gradients.dtype)
-
-
-def _check_norms(
-    update: Callable[..., Any], updates: PyTree, state: PyTree, params: PyTree
-) -> None:
-    """Checks that an optimizer does not treat several arrays by one norm."""
-    if has_joint_norm(update, updates, state, params):
-        raise ValueError(
-            "optimizer must not compute one norm of several arrays, as "
-            "optax.clip_by_global_norm does: each device would get a "
-            f"different norm, that of its parts. {CHAIN_FIRST}"
-        )
 
 
 def _fragments_in(state: PyTree) -> list[int]:
@@ -318,7 +307,11 @@ class _Split(NamedTuple):
             shape = change(shape, axes) if change else shape
             return jax.ShapeDtypeStruct(tuple(shape), x.dtype)
 
-        return jax.eval_shape(init, jax.tree.map(part, self.params, self.specs))
+        def probe(parts):
+            with running_on_parts(self.specs, self.sizes, is_probe=True):
+                return init(parts)
+
+        return jax.eval_shape(probe, jax.tree.map(part, self.params, self.specs))
 
 
 def _differing(one: Iterable[int], other: Iterable[int]) -> list[int]:
