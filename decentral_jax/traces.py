@@ -17,6 +17,7 @@ from numpy.typing import ArrayLike
 from decentral_jax._core.bounded_json import GIB, KIB, LimitError, check_size
 from decentral_jax._core.bounded_npz import open_npz
 from decentral_jax._core.checks import check_int, check_unmasked
+from decentral_jax._core.files import replacing
 from decentral_jax._core.wording import later_format
 
 __all__ = ["Trace", "from_speeds", "load", "round_robin", "uniform_delay"]
@@ -104,6 +105,8 @@ class Trace:
     def save(self, path: str | os.PathLike) -> None:
         """Writes the trace to a NumPy `.npz` file. No extension is added to `path`.
 
+        If writing fails, an earlier file stays as it is.
+
         Raises:
           ValueError: If the arrays of the trace take about 2 GiB or more, which is too
             large for `load`.
@@ -117,7 +120,7 @@ class Trace:
                 "save its arrays workers and staleness with np.save."
             ) from error
         # `savez` would append ".npz" to a path, but not to an open file.
-        with open(os.path.expanduser(path), "wb") as file:
+        with replacing(path) as partial, partial.open("wb") as file:
             np.savez_compressed(
                 file,
                 format=np.int32(_FORMAT),

@@ -12,6 +12,8 @@ import os
 import re
 from typing import Any
 
+from decentral_jax._core.text_files import decode
+
 KIB, MIB, GIB = 2**10, 2**20, 2**30
 # The most lists and objects inside each other. Python fails at about 1,000.
 MAX_DEPTH = 200
@@ -52,7 +54,7 @@ def load(path: str | os.PathLike, max_bytes: int) -> Any:
 
 
 def loads(text: str | bytes, max_bytes: int) -> Any:
-    """Returns the value of JSON text. Bytes may be UTF-8, UTF-16, or UTF-32.
+    """Returns the value of JSON text. Bytes must be UTF-8.
 
     Raises:
       LimitError: If the text is longer than `max_bytes`, or nested too deeply.
@@ -60,7 +62,7 @@ def loads(text: str | bytes, max_bytes: int) -> Any:
     """
     check_size(len(text), max_bytes)
     if not isinstance(text, str):
-        text = text.decode(json.detect_encoding(text), "surrogatepass")
+        text = decode(text)
     _check_depth(text)
     return json.loads(text)
 

@@ -2,7 +2,6 @@
 
 import csv
 import io
-import json
 import re
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -22,50 +21,56 @@ MAX_CELL_LENGTH = 2**17
 
 
 def decode(content: bytes) -> str:
-    """Decodes a text file in UTF-8, UTF-16, or UTF-32, or raises a ValueError.
-
-    The text has no byte-order mark, and a line feed at the end of each line.
-    """
-    encoding = json.detect_encoding(content)  # recognizes UTF-16 without a mark, too
+    """Returns UTF-8 text with line feeds as line ends, or raises a ValueError."""
+    file = io.TextIOWrapper(io.BytesIO(content), "utf-8-sig")
     try:
-        text = content.decode(encoding)
+        return file.read()
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         raise ValueError(
-            f"line {line} is not {encoding.upper()} text: save the file as UTF-8"
+            f"line {line} is not UTF-8 text: save the file as UTF-8"
         ) from error
-    return text.lstrip("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
+
+
+def find_header(text: str, column: str) -> tuple[int, str]:
+    """Returns where the header of a table begins, and what separates its cells.
+
+    The header is the first line that has `column`, in any letter case, between commas,
+    semicolons, or tabs. Lines above it, such as a title, are not part of the table.
+
+    Raises:
+      ValueError: If no line has the column.
+    """
+    name = rf'[" ]*{re.escape(column)}[" ]*'
+    cell = re.compile(rf"(?:^|([,;\t])){name}(?:([,;\t])|$)", re.IGNORECASE)
+    for line in re.finditer(r"[^\r\n\ufeff]+", text):
+        if found := cell.search(line[0]):
+            return line.start(), found[2] or found[1] or ","
+    raise ValueError(f"no line has the column {column!r}")
 
 
 def read_table(text: str, column: str) -> list[list[str]]:
     """Returns the rows of a table in a decoded text file, from the header on.
 
-    Commas, semicolons, or tabs separate the cells. Lines above the header, rows without
-    any value, and empty columns at the end are left out. Numbers with decimal commas or
-    thousands separators are returned as Python writes them. The header is the first
-    line that has `column`, in any letter case.
+    Rows without any value, and empty columns at the end, are left out. Numbers with
+    decimal commas or thousands separators are returned as Python writes them.
 
     Raises:
       ValueError: If no line has the column, a cell is too long, or the numbers are
         ambiguous.
     """
-    header = re.search(
-        rf'^(?:.*?([,;\t]))??[" ]*{re.escape(column)}[" ]*(?:([,;\t])|$)',
-        text,
-        re.IGNORECASE | re.MULTILINE,
-    )
-    if header is None:
-        raise ValueError(f"no line has the column {column!r}")
+    start, separator = find_header(text, column)
     rows = csv_rows(
-        io.StringIO(text[header.start() :], newline=""),
-        delimiter=header[2] or header[1] or ",",
+        io.StringIO(text[start:], newline=""),
+        delimiter=separator,
         skipinitialspace=True,  # quotes count only at the beginning of a cell
     )
     cells = [[cell.strip() for cell in row] for row in rows]
     # Spreadsheets write empty columns, too.
     width = max(i for row in cells for i, cell in enumerate(row, start=1) if cell)
     first, *others = (row[:width] for row in cells if any(row))
-    return [first, *_with_decimal_points(others)]
+    _, plain = read_numbers({cell for row in others for cell in row})
+    return [first, *([plain.get(cell, cell) for cell in row] for row in others)]
 
 
 def csv_rows(lines: Iterable[str], **options: Any) -> Iterator[list[str]]:
@@ -89,11 +94,14 @@ def csv_rows(lines: Iterable[str], **options: Any) -> Iterator[list[str]]:
         raise ValueError(problem) from error
 
 
-def _with_decimal_points(rows: list[list[str]]) -> list[list[str]]:
-    """Returns cells without thousands separators, and with decimal points."""
-    cells = {cell for row in rows for cell in row}
+def read_numbers(cells: set[str]) -> tuple[str, dict[str, str]]:
+    """Returns the decimal mark of a table's cells, and how Python writes the numbers.
+
+    Raises:
+      ValueError: If the cells leave the mark in doubt.
+    """
     if not re.search(r"[,\s]", "".join(cells)):
-        return rows
+        return ".", {}
     point, comma = _NUMBERS
     with_point = {cell for cell in cells if point.fullmatch(cell)}
     with_comma = {cell for cell in cells if comma.fullmatch(cell)}
@@ -111,10 +119,10 @@ def _with_decimal_points(rows: list[list[str]]) -> list[list[str]]:
         )
     numbers, others = (with_comma, r"[.\s]") if only_comma else (with_point, r"[,\s]")
     plain = {cell: re.sub(others, "", cell).replace(",", ".") for cell in numbers}
-    return [[plain.get(cell, cell) for cell in row] for row in rows]
+    return "," if only_comma else ".", plain
 
 
-def csv_line(cells: Iterable[object]) -> str:
+def csv_line(cells: Iterable[object], separator: str = ",") -> str:
     """Returns a line of a CSV file in which no text acts as a formula.
 
     Raises:
@@ -129,7 +137,7 @@ def csv_line(cells: Iterable[object]) -> str:
             )
     line = io.StringIO()
     # With its default line end, the writer quotes cells with either character.
-    csv.writer(line).writerow(cells)
+    csv.writer(line, delimiter=separator).writerow(cells)
     return line.getvalue().removesuffix("\r\n") + "\n"
 
 

@@ -9,20 +9,18 @@ MAX_TEXT_BYTES = 4 * GIB
 
 
 def read_text(path: str | os.PathLike) -> str:
-    r"""Reads a text file, and detects its encoding: UTF-8, UTF-16, or UTF-32.
+    r"""Reads a text file in UTF-8.
 
     The result is the same on every operating system: a byte-order mark is removed, and
-    all line endings become ``"\n"``. If a file in UTF-16 or UTF-32 has no byte-order
-    mark, this function may return wrong text instead of raising an error.
+    all line endings become ``"\n"``.
 
     Raises:
-      ValueError: If the file is not valid text in one of these encodings, or is larger
-        than 4 GiB.
+      ValueError: If the file is not valid UTF-8, or is larger than 4 GiB.
 
     Example:
       >>> import decentral_jax as dj, pathlib, tempfile
       >>> path = pathlib.Path(tempfile.mkdtemp()) / "text.txt"
-      >>> _ = path.write_bytes("one\r\ntwo".encode("utf-16"))
+      >>> _ = path.write_bytes("one\r\ntwo".encode("utf-8-sig"))
       >>> dj.data.read_text(path)
       'one\ntwo'
     """

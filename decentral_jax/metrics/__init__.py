@@ -4,7 +4,8 @@ In a job with several processes, call the loggers in every process. `CSV`, `JSON
 `ProgressBar`, and `TensorBoard` write only in process 0.
 """
 
-from decentral_jax.metrics._files import CSV, JSONLines, Logger
+from decentral_jax.metrics._csv import CSV
+from decentral_jax.metrics._files import JSONLines, Logger
 from decentral_jax.metrics._loggers import Loggers, ProgressBar, TensorBoard, summarize
 
 __all__ = [

@@ -28,9 +28,8 @@ def test_nesting_up_to_the_limit_is_read_and_written_whatever_strings_hold():
 
 
 def test_nesting_beyond_the_stack_of_python_is_refused():
-    for encoding in "utf-8", "utf-16":
-        with pytest.raises(LimitError, match="200 levels"):
-            bounded_json.loads(("[" * 100_000).encode(encoding), MIB)
+    with pytest.raises(LimitError, match="200 levels"):
+        bounded_json.loads(b"[" * 100_000, MIB)
     with pytest.raises(LimitError, match="200 levels"):
         bounded_json.dumps(nested(50_000, 0), MIB)
 

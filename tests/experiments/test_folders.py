@@ -76,9 +76,8 @@ def test_files_of_file_managers_are_ignored(tmp_path):
 def test_a_record_that_was_saved_again_or_never(tmp_path):
     claim(out=tmp_path)
     record = tmp_path / folders.RECORD
-    for encoding in ("utf-8-sig", "utf-16"):
-        record.write_text(json.dumps(json.loads(record.read_bytes())), encoding)
-        assert claim(out=tmp_path, resume=True) == str(tmp_path)
+    record.write_text(json.dumps(json.loads(record.read_bytes())), "utf-8-sig")
+    assert claim(out=tmp_path, resume=True) == str(tmp_path)
     # A full disk leaves an empty file.
     record.write_text("")
     assert claim(out=tmp_path, resume=True) == str(tmp_path)

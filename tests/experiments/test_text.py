@@ -128,9 +128,9 @@ def test_wikitext2_missing_file_is_named(tmp_path: Path):
     [
         ("test.txt.gz", gzip.compress(b"a b c", mtime=0)[:-9], "cannot be read"),
         ("test.txt", b"a\ncaf\xe9 b\n", "cannot be read: line 2 is not UTF-8 text"),
-        ("test.txt", b"\xff\xfea", "cannot be read: line 1 is not UTF-16 text"),
+        ("test.txt", b"\xff\xfea", "cannot be read: line 1 is not UTF-8 text"),
         ("test.txt", b" ", "holds no words"),
-        ("test.txt", b"\xff\xfe", "holds no words"),
+        ("test.txt", b"\xef\xbb\xbf", "holds no words"),
     ],
 )
 def test_wikitext2_broken_file_is_named(

@@ -38,9 +38,7 @@ BOUNDED = {
         "experiments/data/images.py": "tarfile.open file.read",
     },
     "they parse what a bounded reader has returned": {
-        "_core/text_files.py": "csv.reader",
-        "metrics/_files.py": "csv.reader csv.reader file.read",
-        "experiments/training/loop.py": "pickle.loads",
+        "_core/text_files.py": "csv.reader file.read",
         "docs/examples/fine_tuning.py": "json.loads",
     },
     "it parses a name that the library has just written": {

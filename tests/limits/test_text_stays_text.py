@@ -50,7 +50,7 @@ def test_names_of_metrics_are_not_formulas(tmp_path):
 @pytest.mark.quick
 @pytest.mark.parametrize("is_old", [False, True])
 def test_every_name_continues_in_its_own_column(tmp_path, is_old):
-    """The releases wrote all names as they were."""
+    """A stored header may have the names as they are, and stays so."""
     path, names = tmp_path / "a.csv", [*FORMULAS, *ODD_NAMES]
     metrics = {name: -1.0 - i for i, name in enumerate(names)}
     if is_old:
@@ -64,7 +64,7 @@ def test_every_name_continues_in_its_own_column(tmp_path, is_old):
             logger.log(step, dict(reversed(metrics.items())))
     header, *rows = cells_of(path)
     written = [*(f"'{name}" for name in FORMULAS), *ODD_NAMES]
-    assert header[1:] == [name.replace("\r", "\n") for name in written]
+    assert header[1:] == (names if is_old else written)
     assert rows == [[str(step), *map(str, metrics.values())] for step in (1, 2, 3)]
 
 
@@ -88,7 +88,8 @@ def test_names_that_differ_by_an_apostrophe(tmp_path, names, is_old):
             logger.log(step, metrics)
             log_each(logger, step)
     header, *rows = cells_of(path)
-    assert header[1:] == ["'=a (apostrophe added)" if x == "=a" else x for x in names]
+    written = ["'=a (apostrophe added)" if x == "=a" else x for x in names]
+    assert header[1:] == ([*names] if is_old else written)
     for place, value in enumerate(metrics.values(), start=1):
         assert {row[place] for row in rows} == {str(value), ""}
 

@@ -1,5 +1,6 @@
 """Loggers that write CSV and JSON Lines survive crashes, and resume."""
 
+import fcntl
 import os
 import re
 import subprocess
@@ -10,6 +11,7 @@ import numpy as np
 import pytest
 
 import decentral_jax as dj
+from decentral_jax._core.text_files import decode, read_table
 from decentral_jax.metrics import CSV, JSONLines
 from tests.support.logged_metrics import rows_of
 from tests.support.paths import ROOT
@@ -139,7 +141,6 @@ SAVED_AGAIN = {
     "CRLF": lambda text: text.replace(b"\n", b"\r\n"),
     "CR": lambda text: text.replace(b"\n", b"\r"),
     "byte-order mark": lambda text: b"\xef\xbb\xbf" + text,
-    "UTF-16": lambda text: text.decode().encode("utf-16"),
     "empty lines": lambda text: text.replace(b"\n20", b"\n\n20") + b"\n\n",
     "zeros after a power failure": lambda text: text + bytes(100),
 }
@@ -149,10 +150,50 @@ SAVED_AGAIN = {
 def test_files_that_were_saved_again(make_logger, change):
     with make_logger() as logger:
         log(logger, [10, 20, 30])
-    make_logger.path.write_bytes(change(make_logger.path.read_bytes()))
+    saved = change(make_logger.path.read_bytes())
+    make_logger.path.write_bytes(saved)
     with make_logger(start=20) as logger:
         log(logger, [30], offset=0.5)
     assert rows_of(make_logger.path) == expected([10, 20]) + expected([30], 0.5)
+    assert make_logger.path.read_bytes().startswith(saved[: saved.index(b"20.0")])
+
+
+def test_utf_16_is_refused_with_a_remedy(make_logger):
+    with make_logger() as logger:
+        log(logger, [10, 20])
+    saved = make_logger.path.read_text().encode("utf-16")
+    make_logger.path.write_bytes(saved)
+    with pytest.raises(ValueError, match="save it as UTF-8"):
+        make_logger(start=20)
+    assert make_logger.path.read_bytes() == saved
+
+
+def test_a_file_that_another_process_writes_is_refused(make_logger):
+    with make_logger() as logger:
+        log(logger, [10, 20])
+    before = make_logger.path.read_bytes()
+    # A lock belongs to an open file, so this one stands in for another process.
+    with make_logger.path.open("ab") as other:
+        fcntl.flock(other, fcntl.LOCK_EX)
+        with pytest.raises(FileExistsError, match="another process is logging"):
+            make_logger(start=0)
+    assert make_logger.path.read_bytes() == before
+    with (
+        make_logger(start=10),
+        make_logger.path.open("ab") as other,
+        pytest.raises(BlockingIOError),
+    ):
+        fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_a_new_logger_replaces_one_of_the_same_process(make_logger):
+    earlier = make_logger()
+    log(earlier, [10, 20])
+    with make_logger(start=10) as logger:
+        with pytest.raises(ValueError, match="closed file"):
+            log(earlier, [30])
+        log(logger, [20], offset=0.5)
+    assert rows_of(make_logger.path) == expected([10]) + expected([20], 0.5)
 
 
 def test_a_last_row_without_line_end_is_kept(make_logger, caplog):
@@ -185,14 +226,43 @@ def test_csv_files_of_spreadsheets(tmp_path, text):
     path.write_text(text, newline="")
     with CSV(path, start=20) as logger:
         log(logger, [30])
-    assert rows_of(path) == expected([10, 20, 30])
+    assert path.read_bytes().startswith(text.encode())
+    with CSV(path, start=30) as logger:
+        logger.log(40, {"loss": 0.5, "late": 1.5})
+    header, *rows = read_table(decode(path.read_bytes()), "step")
+    found = [
+        {name.lower(): float(x) for name, x in zip(header, row, strict=True) if x}
+        for row in rows
+    ]
+    assert found == [*expected([10, 20, 30]), {"step": 40, "loss": 0.5, "late": 1.5}]
+
+
+@pytest.mark.quick
+def test_the_users_notes_stay_byte_for_byte(tmp_path):
+    path = tmp_path / "metrics.csv"
+    above = b"\xef\xbb\xbf# seed 7, caf\xe9\r\n\r\n"
+    rows = b'1,0.50,12 345\r\n\r\n2,0.4,"two\nlines",beside\r\n'
+    path.write_bytes(above + b"step,loss,note\r\n" + rows + b"3,0.9,\r\n")
+    with CSV(path, start=2) as logger:
+        logger.log(3, {"loss": 0.3})
+        table = b"step,loss,note\r\n" + rows + b"3,0.3,,\r\n"
+        assert path.read_bytes() == above + table
+        logger.log(4, {"late": 1})
+    assert path.read_bytes() == above + (
+        b"step,loss,note,,late\r\n1,0.50,12 345,,\r\n\r\n"
+        b'2,0.4,"two\nlines",beside,\r\n3,0.3,,,\r\n4,,,,1.0\r\n'
+    )
+    CSV(path, start=0).close()
+    assert path.read_bytes() == above + b"step,loss,note,,late\r\n\r\n"
 
 
 def test_csv_files_with_thousands_separators(tmp_path):
     path = tmp_path / "metrics.csv"
-    path.write_text("step;words;loss\n1;1\xa0000;0,5\n2;2.000.000;1,5\n", "utf-8")
-    CSV(path, start=2).close()
-    assert path.read_text() == "step,words,loss\n1,1000,0.5\n2,2000000,1.5\n"
+    text = "step;words;loss\n1.000;1\xa0000;0,5\n2.000;2.000.000;1,5\n"
+    path.write_text(text + "3.000;1;1\n", "utf-8")
+    with CSV(path, start=2000) as logger:
+        logger.log(2001, {"loss": 0.25})
+    assert path.read_text("utf-8") == text + "2001;;0,25\n"
 
 
 @pytest.mark.parametrize(
@@ -231,11 +301,12 @@ def test_csv_is_utf_8_in_every_locale(tmp_path, monkeypatch):
     with CSV(path) as logger:
         logger.log(1, {"précision": 0.5})
     assert path.read_bytes() == "step,précision\n1,0.5\n".encode()
-    # A file in the encoding of the locale, as version 0.2 wrote it, is converted.
-    path.write_text("step,précision\n1,0.5\n", encoding="latin-1")
+    # A stored file in the encoding of a locale keeps its bytes.
+    stored = "step,précision,loss\n1,0.5,2\n".encode("latin-1")
+    path.write_bytes(stored)
     with CSV(path, start=1) as logger:
-        logger.log(2, {"précision": 0.25})
-    assert path.read_bytes() == "step,précision\n1,0.5\n2,0.25\n".encode()
+        logger.log(2, {"loss": 0.25})
+    assert path.read_bytes() == stored + b"2,,0.25\n"
 
 
 def test_the_home_directory_may_be_a_tilde(tmp_path, monkeypatch):

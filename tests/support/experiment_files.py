@@ -21,8 +21,6 @@ SAVED_AGAIN = {
     "byte-order mark": lambda text: text.encode("utf-8-sig"),
     "CRLF": lambda text: text.replace("\n", "\r\n").encode(),
     "CR": lambda text: text.replace("\n", "\r").encode(),
-    "UTF-16": lambda text: text.encode("utf-16"),
-    "UTF-16 without a mark": lambda text: text.encode("utf-16-le"),
     "no last line end": lambda text: text.removesuffix("\n").encode(),
     "empty lines at the end": lambda text: f"{text}\n\n".encode(),
     "packed": lambda text: gzip.compress(text.encode()),

@@ -61,3 +61,18 @@ def test_fields_that_numpy_has_saved_load(tmp_path, kind):
     trace, path = dj.traces.round_robin(3, 5), tmp_path / "trace.npz"
     np.savez(path, **vars(trace))
     np.testing.assert_equal(vars(dj.traces.load(kind(path))), vars(trace))
+
+
+def test_a_failed_save_leaves_the_earlier_file(tmp_path, monkeypatch):
+    path = tmp_path / "trace.npz"
+    dj.traces.round_robin(3, 5).save(path)
+
+    def fill_the_disk(file, **arrays):
+        file.write(b"PK")
+        raise OSError("No space left on device")
+
+    monkeypatch.setattr(np, "savez_compressed", fill_the_disk)
+    with pytest.raises(OSError, match="No space"):
+        dj.traces.round_robin(4, 9).save(path)
+    assert len(dj.traces.load(path)) == 5
+    assert [*tmp_path.iterdir()] == [path]
