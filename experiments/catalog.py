@@ -1,6 +1,5 @@
 """The algorithms that the experiments compare, by their names in tables and figures."""
 
-import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -10,14 +9,6 @@ import optax
 
 import decentral_jax as dj
 from experiments.errors import check_among
-
-logger = logging.getLogger(__name__)
-
-VARIANTS = ("DEF", "DEF-A")
-VARIANTS_NOTE = (
-    "DEF-A evaluates the shared model, and DEF the shared model with the workers' mean "
-    "residual applied to it. Results of version 0.2.0 have the two names exchanged."
-)
 
 
 class Entry(NamedTuple):
@@ -42,20 +33,11 @@ def alike(entries: Mapping[str, Entry], name: str) -> list[str]:
 def select(entries: Mapping[str, Entry], names: Sequence[str]) -> dict[str, Entry]:
     """Returns the entries that `--algorithms` names, or all if it names none.
 
-    "DEF" and "DEF-A" each select all of the two that there are. Command lines written
-    for version 0.2.0, in which each name meant the other, thus keep their results.
-
     Raises:
       UsageError: If a name is unknown.
     """
-    variants = [name for name in VARIANTS if name in entries]
-    selected = []
-    for name in names or entries:
-        selected += variants if variants and name in VARIANTS else [name]
-    check_among("algorithms", selected, entries)
-    if set(names) & set(VARIANTS):
-        logger.warning("the results show %s. %s", " and ".join(variants), VARIANTS_NOTE)
-    return {name: entries[name] for name in selected}
+    check_among("algorithms", names, entries)
+    return {name: entries[name] for name in names or entries}
 
 
 def phase_length(topology: dj.topology.Topology) -> int:

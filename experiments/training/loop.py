@@ -9,7 +9,6 @@ import functools
 import itertools
 import logging
 import math
-import pickle
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -23,7 +22,10 @@ import optax
 from jax import lax
 
 import decentral_jax as dj
-from decentral_jax._core.bounded_json import read_bytes
+from decentral_jax._core.bounded_json import MIB
+from decentral_jax._core.bounded_npz import open_npz
+from decentral_jax._core.files import replacing
+from decentral_jax._core.keys import is_key
 from experiments.data.images import Dataset
 from experiments.limits import MAX_RESULT_BYTES, within_limit
 
@@ -132,10 +134,7 @@ def train_alike(
         structures.append(jax.tree.structure(shapes))
     curves, seconds = [], 0.0
     if unfinished is not None and unfinished.exists():
-        with within_limit(unfinished, "delete it, so that this part begins again"):
-            content = read_bytes(unfinished, MAX_RESULT_BYTES)
-        leaves, curves, seconds = pickle.loads(content)
-        runs = jax.tree.unflatten(jax.tree.structure(runs), map(jnp.asarray, leaves))
+        runs, curves, seconds = _load(unfinished, runs)
         on_progress(len(curves) / setting.evaluations)
     batches = itertools.islice(_batches(setting), len(curves), None)
     calls = next(batches)
@@ -192,15 +191,34 @@ def _is_at_goal(curves: list, goal: float | None) -> bool:
 
 def _save(path: Path, runs: Any, curves: list, seconds: float) -> None:
     """Writes the state of training, from which `train` continues."""
-    partial = path.with_suffix(".partial")
-    leaves = jax.device_get(jax.tree.leaves(runs))
-    content = pickle.dumps((leaves, curves, seconds))
-    if len(content) > MAX_RESULT_BYTES:
+    leaves = [np.asarray(_key_data(leaf)) for leaf in jax.tree.leaves(runs)]
+    if sum(leaf.nbytes for leaf in leaves) > MAX_RESULT_BYTES - MIB:
         logger.warning("training goes on, but its state is too large for %s", path)
         return
-    partial.write_bytes(content)
-    # Rename the complete file, so that an interruption leaves no broken one.
-    partial.rename(path)
+    # As bytes, because NumPy's format lacks dtypes such as bfloat16.
+    contents = [np.frombuffer(leaf.tobytes(), np.uint8) for leaf in leaves]
+    with replacing(path) as partial, partial.open("wb") as file:
+        np.savez(file, *contents, curves=np.array(curves), seconds=seconds)
+
+
+def _load(path: Path, like: Any) -> tuple[Any, list, float]:
+    """Returns what `_save` has written of runs that have the types of `like`."""
+    leaves, structure = jax.tree.flatten(like)
+    remedy = "delete it, so that this part begins again"
+    with within_limit(path, remedy), open_npz(path, MAX_RESULT_BYTES) as file:
+        for index, leaf in enumerate(leaves):
+            data = _key_data(leaf)
+            entries = file[f"arr_{index}"].view(data.dtype)
+            array = jnp.asarray(entries.reshape(data.shape))
+            if is_key(leaf):
+                array = jax.random.wrap_key_data(array, impl=jax.random.key_impl(leaf))
+            leaves[index] = array
+        return structure.unflatten(leaves), [*file["curves"]], float(file["seconds"])
+
+
+def _key_data(x: jax.Array) -> jax.Array:
+    """Returns the integers of a random key, and any other array as it is."""
+    return jax.random.key_data(x) if is_key(x) else x
 
 
 def step_log(

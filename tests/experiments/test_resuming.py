@@ -159,6 +159,8 @@ def test_long_training_continues_where_it_was_interrupted(tmp_path, monkeypatch)
     # The interrupt comes before the state of the second evaluation is saved.
     with pytest.raises(KeyboardInterrupt):
         train(last=2)
+    with np.load(path, allow_pickle=False) as file:
+        assert all(file[name].size for name in file)
     progress.clear()
     continued = train(last=None)
     assert progress == [0.25] * 4

@@ -11,24 +11,13 @@ import decentral_jax as dj
 from experiments import catalog
 from experiments.papers.def_a import command as def_a
 from experiments.progress import Progress
-from experiments.relatives import language
 from experiments.training import loop, results, resuming
 
 
-@pytest.mark.parametrize("name", catalog.VARIANTS)
-def test_either_name_selects_the_results_that_it_had(name, caplog):
-    """In the releases, `--algorithms DEF` gave what is now DEF-A, and the reverse."""
-    selected = catalog.select(catalog.compressed(16), ["CSER", name])
-    assert list(selected) == ["CSER", "DEF", "DEF-A"]
-    assert "names exchanged" in caplog.text
-    assert list(catalog.select(language.entries(8, 10, 5), [name])) == ["DEF-A"]
-
-
-def test_other_selections_have_no_notice(caplog):
+def test_a_name_selects_only_its_algorithm():
     entries = catalog.compressed(16)
     assert list(catalog.select(entries, ())) == list(entries)
-    assert list(catalog.select(entries, ["CSER"])) == ["CSER"]
-    assert not caplog.text
+    assert list(catalog.select(entries, ["CSER", "DEF"])) == ["CSER", "DEF"]
 
 
 @pytest.mark.slow
@@ -44,7 +33,7 @@ def test_one_run_gives_both_variants(tmp_path, monkeypatch):
         return loop.train_alike(makes, *args)
 
     monkeypatch.setattr(results, "train_alike", counted)
-    entries = catalog.select(catalog.compressed(4), ["DEF"])
+    entries = catalog.select(catalog.compressed(4), ["DEF", "DEF-A"])
     memory = resuming.Memory(tmp_path, resume=False)
     found = results.run_all(entries, setting, Progress(Console()), "", memory)
     assert trainings == [2]
