@@ -4,7 +4,7 @@ import logging
 import math
 import zlib
 from collections.abc import Iterator, Sequence
-from typing import Any, Self
+from typing import Any
 
 import jax
 import numpy as np
@@ -12,9 +12,19 @@ import numpy as np
 from decentral_jax._core.checks import check_int, check_unmasked
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.wording import counted
+from decentral_jax.data._examples import (
+    as_examples,
+    check_equal_in_processes,
+    permutation,
+    random_bits,
+)
 from decentral_jax.workers._workers import Workers, check_workers
 
 logger = logging.getLogger(__package__)
+
+# What a position has as "shards", unless that is the checksum of other shards.
+DEALT = "dealt"  # by the seed
+IN_TURN = None  # worker i of n has the examples i, i + n, and so on
 
 
 class Loader(Iterator[PyTree]):
@@ -31,17 +41,19 @@ class Loader(Iterator[PyTree]):
     Args:
       data: A pytree of NumPy arrays `[examples, ...]`, such as `(images, labels)`.
         Memory-mapped arrays (`np.load(path, mmap_mode="r")`) are read batch by batch.
-        In a job with several processes, the arrays must have the length of the whole
-        data set in each, although a process reads only its own workers' examples.
+        In a job with several processes, create the loader in each, with the same data.
+        With `shards`, a process needs only its own workers' examples, in arrays that
+        have the length of the whole data set.
       workers: The workers that receive the batches.
       batch_size: Number of examples per worker in each batch. It must not exceed the
         size of the smallest shard.
       shards: One array of example indices per worker, in the order of the workers'
-        indices. Shards may have different sizes, and may overlap. By default, worker i
-        of n has the examples i, i + n, and so on.
-      seed: Seed for shuffling. Each pass has a new order. With None, each worker reads
-        its shard in order, without shuffling. In that case, the examples left over
-        after the last full batch are the same in every pass, so they are never used.
+        indices. Shards may have different sizes, and may overlap. By default, the seed
+        deals each n consecutive examples out to the n workers.
+      seed: Seed for dealing and shuffling. Each pass has a new order. With None, worker
+        i of n by default has the examples i, i + n, and so on, and each worker reads
+        its shard in order. In that case, the examples left over after the last full
+        batch are the same in every pass, so they are never used.
       epochs: Number of passes over the largest shard after which the iterator ends.
         Each such pass is an epoch. By default, the iterator never ends. A loader does
         not restart after its last epoch: another `for` loop over it yields no batches.
@@ -77,17 +89,15 @@ class Loader(Iterator[PyTree]):
         self._seed = None if seed is None else check_int("seed", seed, minimum=0)
         self._epochs = math.inf if epochs is None else check_int("epochs", epochs, 1)
         n = workers.num_workers
-        # Numbers of each worker's examples, and what identifies them in a position.
-        self._shards: Sequence[Any]
-        self._checksum = None
-        if shards is None:
-            self._shards = [range(i, self._num_examples, n) for i in range(n)]
-        else:
+        self._shards = None
+        self._shards_id: int | str | None = IN_TURN if seed is None else DEALT
+        sizes = [len(range(worker, self._num_examples, n)) for worker in range(n)]
+        if shards is not None:
             self._shards = _as_shards(shards, n, self._num_examples)
             content = [shard.astype("<i8").tobytes() + b";" for shard in self._shards]
-            self._checksum = zlib.crc32(b"".join(content))
+            self._shards_id = zlib.crc32(b"".join(content))
+            sizes = list(map(len, self._shards))
         # The number of full batches in one pass of each worker.
-        sizes = list(map(len, self._shards))
         self._passes = [size // self._batch_size for size in sizes]
         if min(self._passes) == 0:
             worker = int(np.argmin(sizes))
@@ -98,27 +108,14 @@ class Loader(Iterator[PyTree]):
             )
         self.batches_per_epoch = max(self._passes)
         self._batches = 0  # returned so far
-        # Whether to warn of a loop after the end: once, and only if this process has
-        # read batches. A finished run that is started again reads none.
-        self._warns = False
         # The latest pass of each worker in this process, and its order.
         self._orders: dict[int, tuple[int, np.ndarray]] = {}
-
-    def __iter__(self) -> Self:
-        """Returns the loader, which continues where it is."""
-        if self._warns and self._has_ended():
-            self._warns = False
-            logger.warning(
-                "the loader has ended after epochs=%d, so that another loop over it "
-                "does not train. If it should, pass the number of all epochs to "
-                "Loader, or leave it out, and take the batches of each epoch with "
-                "itertools.islice(loader, loader.batches_per_epoch).",
-                self._epochs,
+        if self._shards_id == DEALT:
+            remedy = (
+                "say which examples each worker has, as in "
+                f"shards=[range(i, {self._num_examples}, {n}) for i in range({n})]"
             )
-        return self
-
-    def _has_ended(self) -> bool:
-        return self._batches >= self._epochs * self.batches_per_epoch
+            check_equal_in_processes(self._data, self._num_examples, workers, remedy)
 
     def __next__(self) -> PyTree:
         """Returns the next batch of the workers in this process.
@@ -126,14 +123,13 @@ class Loader(Iterator[PyTree]):
         Its NumPy arrays are `[workers, batch_size, ...]`, for
         `workers.shard(batch, local=True)`.
         """
-        if self._has_ended():
+        if self._batches >= self._epochs * self.batches_per_epoch:
             raise StopIteration
         local = self._workers.local
         rows = np.stack([self._rows(int(worker)) for worker in local.flat])
         rows = rows.reshape(*local.shape, self._batch_size)
         batch = jax.tree.map(lambda x: x[rows], self._data)
         self._batches += 1
-        self._warns = True
         return batch
 
     def get_state(self) -> dict[str, Any]:
@@ -148,7 +144,7 @@ class Loader(Iterator[PyTree]):
             "workers": dict(self._workers.sizes),
             "batch_size": self._batch_size,
             "seed": self._seed,
-            "shards": self._checksum,
+            "shards": self._shards_id,
         }
 
     def set_state(self, state: dict[str, Any]) -> None:
@@ -159,8 +155,7 @@ class Loader(Iterator[PyTree]):
         may differ only if their workers differ too, in number, grouping, or axis names.
 
         After an allowed change of `batch_size`, `shards`, or the number of workers, the
-        loader logs a warning, and continues in a new order, after about as many
-        examples as had been read.
+        loader continues in a new order, after about as many examples as had been read.
         """
         if state is None:
             raise ValueError(
@@ -169,6 +164,10 @@ class Loader(Iterator[PyTree]):
             )
         own = self.get_state()
         reset = state.get("workers", own["workers"]) != own["workers"]
+        num_saved = math.prod(state.get("workers", {}).values())
+        has_same_number = num_saved == self._workers.num_workers
+        if has_same_number and "shards" in state and self._can_read(state["shards"]):
+            own["shards"] = state["shards"]  # The workers keep their shards.
         free = {"batches", *(("workers", "batch_size", "shards") if reset else ())}
         for name, expected in own.items():
             if name not in state or (name not in free and state[name] != expected):
@@ -184,58 +183,54 @@ class Loader(Iterator[PyTree]):
             sizes = [math.prod(x["workers"].values()) for x in (state, own)]
             examples = batches * state["batch_size"] * sizes[0]
             batches = examples // (self._batch_size * sizes[1])
-            logger.warning(
+            logger.info(
                 "the position is of workers %s, but this loader has %s: it continues "
                 "after about as many examples, in a different order",
                 state["workers"],
                 own["workers"],
             )
         self._batches = batches
-        self._warns = False
+        self._shards_id = own["shards"]
+        self._orders.clear()
+
+    def _can_read(self, shards_id: int | str | None) -> bool:
+        """Returns whether the arguments of this loader allow a position's shards."""
+        if self._shards is None:
+            return shards_id in (DEALT, IN_TURN)
+        n = len(self._shards)
+        in_turn = (np.arange(worker, self._num_examples, n) for worker in range(n))
+        return shards_id is IN_TURN and all(map(np.array_equal, self._shards, in_turn))
+
+    def _shard(self, worker: int) -> np.ndarray:
+        """Returns the numbers of a worker's examples."""
+        if self._shards is not None:
+            return self._shards[worker]
+        n = self._workers.num_workers
+        shard = np.arange(worker, self._num_examples, n)
+        if self._shards_id == DEALT and self._seed is not None:
+            # Each full round of n examples begins at a random worker. So no period in
+            # the data reaches a worker, and sorted data are still divided evenly.
+            rounds = self._num_examples // n
+            shifts = (random_bits(rounds, self._seed) % np.uint64(n)).astype(np.int64)
+            shard[:rounds] += (worker + shifts) % n - worker
+        return shard
 
     def _rows(self, worker: int) -> np.ndarray:
         """Returns the numbers of the examples in a worker's next batch."""
         number, batch = divmod(self._batches, self._passes[worker])
         latest, order = self._orders.get(worker, (None, None))
         if order is None or latest != number:
-            order = np.asarray(self._shards[worker])
+            order = self._shard(worker)
             if self._seed is not None:
                 order = order[permutation(len(order), self._seed, worker, number)]
             self._orders[worker] = number, order
         return order[batch * self._batch_size : (batch + 1) * self._batch_size]
 
 
-def permutation(size: int, seed: int, *stream: int) -> np.ndarray:
-    """Returns a random order that no version of NumPy changes, unlike its own ones."""
-    generator = np.random.PCG64(np.random.SeedSequence(seed, spawn_key=stream))
-    return np.argsort(generator.random_raw(size), kind="stable")
-
-
 def _order_of(position: dict[str, Any]) -> tuple[int, int, Any]:
     """Returns what determines the order of examples, besides the data and the seed."""
     num_workers = math.prod(position["workers"].values())
     return num_workers, position["batch_size"], position["shards"]
-
-
-def as_examples(data: PyTree) -> tuple[PyTree, int]:
-    """Returns the data as NumPy arrays, and the number of examples."""
-    for path, x in jax.tree.leaves_with_path(data):
-        place = jax.tree_util.keystr(path) or "the top"
-        check_unmasked("data", x, place)
-        # Other array types, such as those of HDF5 files, do not support the indexing.
-        if not isinstance(x, np.ndarray | jax.Array) or np.ndim(x) == 0:
-            raise TypeError(
-                "data must hold NumPy arrays with one entry per example, got a "
-                f"{type(x).__name__} at {place}: pass np.asarray(...) of it, or read "
-                "other sources with Grain."
-            )
-    sizes = sorted({len(x) for x in jax.tree.leaves(data)})
-    if len(sizes) != 1:
-        raise ValueError(
-            "data must hold arrays with the same number of examples, got "
-            f"{sizes}: pass a pytree such as (images, labels)."
-        )
-    return jax.tree.map(np.asarray, data), sizes[0]
 
 
 def _as_shards(shards: Sequence[Any], n: int, num_examples: int) -> list[np.ndarray]:

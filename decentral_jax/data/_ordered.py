@@ -4,7 +4,7 @@ import functools
 import weakref
 from collections.abc import Iterator
 from types import FunctionType, MethodType
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import numpy as np
@@ -12,8 +12,13 @@ import numpy as np
 from decentral_jax._core.checks import check_int
 from decentral_jax._core.nnx import is_optimizer
 from decentral_jax._core.numbers import PyTree
-from decentral_jax.data._loader import as_examples, permutation
+from decentral_jax.data._examples import (
+    as_examples,
+    check_equal_in_processes,
+    permutation,
+)
 from decentral_jax.data._reads import note_ordered
+from decentral_jax.transforms._ordering._dealing import seed_to_read
 from decentral_jax.transforms._ordering._ordering import ordering_state
 from decentral_jax.workers._workers import Workers, check_workers
 
@@ -24,7 +29,7 @@ def ordered_batches(
     batch_size: int,
     opt_state: Any,
     *,
-    seed: int | None = None,
+    seed: int | Literal["auto"] | None = "auto",
     epochs: int | None = None,
 ) -> Iterator[tuple[PyTree, PyTree]]:
     """Yields pairs of microbatches in the order of `dj.d_grab`.
@@ -34,9 +39,10 @@ def ordered_batches(
     them. So pass twice the steps of an epoch to `dj.d_grab` as `num_examples`.
     :doc:`/papers/d_grab` has a whole program.
 
-    Call this function in all processes. After a restore, it goes on in the middle of
-    the epoch. The examples after the last full step are never read. An epoch's order is
-    known only after the previous one's last step, for which `dj.data.prefetch` waits.
+    Call this function in all processes, with the same data. After a restore, it goes on
+    in the middle of the epoch. The few examples that fill no step are never read.
+    An epoch's order is known only after the previous one's last step, for which
+    `dj.data.prefetch` waits.
 
     Args:
       data: Pytree of NumPy arrays `[examples, ...]`, which may be memory-mapped.
@@ -44,9 +50,9 @@ def ordered_batches(
       batch_size: The even number of examples per worker and step.
       opt_state: The optimizer state of all workers, their `nnx.Optimizer`, or a
         function that returns the present state, such as `lambda: opt_state`.
-      seed: Seed for dealing the examples out to workers and microbatches. Keep it for
-        the whole run. With None, they are dealt out in their given order, so sorted
-        data give microbatches of one class.
+      seed: Seed for dealing the examples out to workers and microbatches. By default,
+        it is 0, or that of the run which `Checkpoints` has restored for these workers.
+        With None, the examples are dealt out in their given order.
       epochs: Number of epochs of the whole run, which needs an `nnx.Optimizer` that the
         step updates in place, or a function. With None, the iterator ends with the
         present epoch.
@@ -56,7 +62,8 @@ def ordered_batches(
       the shape `[workers of this process, batch_size // 2, ...]`.
 
     Raises:
-      ValueError: If the state has no order, or one that does not fit the data.
+      ValueError: If the state has no order, or one that does not fit the data, or if
+        the restored run had another seed.
       RuntimeError: If, with `epochs`, an order is needed before the steps that decide
         it have run.
 
@@ -64,7 +71,7 @@ def ordered_batches(
       >>> import decentral_jax as dj, numpy as np
       >>> workers = dj.Workers(1)
       >>> state = workers.replicate(dj.d_grab(4, 1).init(np.zeros(3)))
-      >>> next(dj.data.ordered_batches(np.arange(8), workers, 4, state))
+      >>> next(dj.data.ordered_batches(np.arange(8), workers, 4, state, seed=None))
       (array([[0, 1]]), array([[2, 3]]))
     """
     data, num_examples = as_examples(data)
@@ -77,9 +84,9 @@ def ordered_batches(
         )
     if epochs is not None:
         check_int("epochs", epochs, minimum=1)
-    dealt = None
-    if seed is not None:
-        dealt = permutation(num_examples, check_int("seed", seed, minimum=0))
+    if not (seed is None or (isinstance(seed, str) and seed == "auto")):
+        seed = check_int("seed", seed, minimum=0)
+    dealt = None  # the examples in the order in which they are dealt out
     count = 2 * (num_examples // (n * batch_size))
     local = workers.local
 
@@ -100,9 +107,17 @@ def ordered_batches(
             yield from rest_of_epoch(now)
 
     def from_present_state() -> Iterator[tuple[PyTree, PyTree]]:
+        nonlocal dealt
         # A restore may come between this call and the first batch.
         can_change = _is_function(opt_state) or is_optimizer(opt_state)
         now = _progress_of(opt_state, workers, count) if can_change else start
+        run_seed = seed_to_read(workers, seed, has_begun=now.epoch + now.position > 0)
+        if run_seed is not None:
+            remedy = (
+                "pass seed=None, with which worker i of n reads i, i + n, and so on"
+            )
+            check_equal_in_processes(data, num_examples, workers, remedy)
+            dealt = permutation(num_examples, run_seed)
         yield from rest_of_epoch(now) if epochs is None else rest_of_run(now, epochs)
 
     start = _progress_of(opt_state, workers, count)  # A bad state is an error here.

@@ -2,16 +2,13 @@
 
 import collections
 import copy
-import logging
 from collections.abc import Iterable, Iterator
-from typing import Any, Self
+from typing import Any
 
 from decentral_jax._core.checks import check_int
 from decentral_jax._core.numbers import PyTree
 from decentral_jax.data._reads import Read, note_ordered, read_next
 from decentral_jax.workers._workers import Workers, check_workers
-
-logger = logging.getLogger(__package__)
 
 
 class Prefetcher(Iterator[PyTree]):
@@ -27,20 +24,6 @@ class Prefetcher(Iterator[PyTree]):
         # Batches on the devices, each with the position of the iterator after it.
         self._ahead = collections.deque[tuple[PyTree, Any, Read]]()
         self._state = self._position()
-        self._has_ended = False
-        # Whether to warn of a loop after the end: once, and only after some batches.
-        self._warns = False
-
-    def __iter__(self) -> Self:
-        """Returns the iterator, which continues where it is."""
-        if self._warns and self._has_ended and not self._ahead:
-            self._warns = False
-            logger.warning(
-                "the batches have ended, so that another loop over them does not "
-                "train. If it should, call prefetch with new batches in each epoch, or "
-                "pass the batches of all epochs."
-            )
-        return self
 
     def __next__(self) -> PyTree:
         """Returns the next batch, and starts the transfer of later ones."""
@@ -50,7 +33,6 @@ class Prefetcher(Iterator[PyTree]):
             try:
                 batch, read = read_next(self._iterator)
             except StopIteration:
-                self._has_ended = True
                 break
             if read.is_indirect:
                 self._size = 1
@@ -61,7 +43,6 @@ class Prefetcher(Iterator[PyTree]):
         batch, self._state, read = self._ahead.popleft()
         if read.is_ordered:
             note_ordered(self._iterator, read.ends_epoch)
-        self._warns = True
         return batch
 
     def get_state(self) -> PyTree:
@@ -88,7 +69,6 @@ class Prefetcher(Iterator[PyTree]):
         self._iterator.set_state(copy.deepcopy(state))
         self._ahead.clear()
         self._state = state
-        self._warns = self._has_ended = False
 
     def _position(self) -> PyTree:
         """Returns a copy of the position, which the iterator may change in place."""

@@ -22,8 +22,9 @@ def read(
       batch_size: Number of examples per worker and batch.
       seed: Seed of the order, which changes in every epoch.
     """
+    examples = grain.MapDataset.source(source).shuffle(seed=seed)
     shards = [
-        grain.MapDataset.source(source)[int(worker) :: workers.num_workers]
+        examples[int(worker) :: workers.num_workers]
         .shuffle(seed=seed + int(worker))
         .repeat()
         .batch(batch_size)

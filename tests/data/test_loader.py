@@ -3,7 +3,6 @@
 import importlib.util
 import itertools
 import json
-import re
 import sys
 from pathlib import Path
 
@@ -31,6 +30,11 @@ def take(loader, count):
     return np.stack([next(loader) for _ in range(count)])
 
 
+def shards_in(batches):
+    """Returns the sorted examples of each worker."""
+    return np.sort(np.concatenate(batches, axis=1), axis=1)
+
+
 # Shards
 
 
@@ -42,25 +46,38 @@ def test_each_worker_reads_its_own_shard(workers, seed):
     assert loader.batches_per_epoch == 2
     batches = np.stack(list(loader))  # [4, N, 3]
     assert batches.shape == (4, N, 3)
-    for worker in range(N):
-        for passed in batches[:2, worker], batches[2:, worker]:
-            assert sorted(passed.ravel()) == list(range(worker, 24, N))
+    first, second = shards_in(batches[:2]), shards_in(batches[2:])
+    np.testing.assert_array_equal(first, second)
+    assert sorted(first.flat) == [*range(24)]
+    assert (first == np.arange(24).reshape(6, N).T).all() == (seed is None)
 
 
-@pytest.mark.parametrize("ahead", [False, True])
-def test_a_second_loop_does_not_train_in_silence(workers, ahead, caplog):
-    """As in `for epoch in range(3): for batch in loader`."""
-    loader = Loader(np.arange(24), workers, 3, epochs=1)
-    batches = prefetch(loader, workers) if ahead else loader
-    assert len(list(batches)) == 2
-    assert not caplog.records
-    assert not list(batches) + list(batches)
-    (warning,) = caplog.messages
-    assert re.search(r"does not train\. .* epochs", warning)
-    # A run that has ended does nothing if it is started again.
-    batches.set_state(batches.get_state())
-    assert not list(batches)
-    assert len(caplog.records) == 1
+@pytest.mark.quick
+@pytest.mark.parametrize("stored", ["in pairs", "with the workers' period", "sorted"])
+def test_the_stored_order_does_not_decide_what_a_worker_sees(workers, stored):
+    index = np.arange(40_000)
+    labels = {"in pairs": index % 2, "sorted": index // 20_000}.get(
+        stored, index % N < 2
+    )
+    (batch,) = Loader(labels, workers, 10_000, epochs=1)
+    np.testing.assert_allclose(batch.mean(axis=1), 0.5, atol=0.025)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("shards", [None, [range(i, 26, N) for i in range(N)]])
+def test_a_position_with_shards_in_turn_keeps_them(workers, shards):
+    """Stored positions have `"shards": None` for these."""
+    in_turn = Loader(
+        np.arange(26), workers, 3, shards=[range(i, 26, N) for i in range(N)]
+    )
+    take(in_turn, 3)
+    position = in_turn.get_state() | {"shards": None}
+    for _ in range(2):
+        resumed = Loader(np.arange(26), workers, 3, shards=shards)
+        next(resumed)
+        resumed.set_state(position)
+        np.testing.assert_array_equal(take(resumed, 4), take(in_turn, 4))
+        position = json.loads(json.dumps(resumed.get_state()))
 
 
 @pytest.mark.quick
@@ -129,7 +146,7 @@ def test_remainders_are_skipped_in_one_pass_only(workers):
     for worker in range(N):
         seen = batches[:, worker].reshape(20, 6)
         assert all(len(set(one)) == 6 for one in seen)
-        assert set(seen.ravel()) == set(range(worker, 28, N))
+        assert len(set(seen.ravel())) == 7
     batches = take(Loader(np.arange(28), workers, 3, seed=None), 40)
     assert batches.max() < 24
 
@@ -264,7 +281,7 @@ def test_position_in_a_checkpoint(workers, tmp_path):
         ({"batch_size": 3}, "batch_size=2, this loader has 3"),
         ({"seed": 4}, "seed=0, this loader has 4"),
         ({"data": np.arange(40)}, "examples=32, this loader has 40"),
-        ({"shards": np.arange(32).reshape(N, 8)}, "shards=None"),
+        ({"shards": np.arange(32).reshape(N, 8)}, "shards='dealt'"),
         ({"workers": 2, "seed": 4}, "seed=0, this loader has 4"),
     ],
 )
@@ -288,6 +305,7 @@ def test_another_loader_refuses_the_position(workers, changed, match):
 def test_other_workers_continue_after_as_many_examples(
     workers, caplog, other, batch_size, expected
 ):
+    caplog.set_level("INFO")
     loader = Loader(np.arange(64), workers, 2)
     take(loader, 5)
     again = Loader(np.arange(64), dj.Workers(other), batch_size)
@@ -427,10 +445,9 @@ def test_grain(workers):
         assert batch["x"].shape == (N, 3)
         np.testing.assert_array_equal(batch["x"] ** 2, batch["y"])
     x = np.stack([batch["x"] for batch in first])  # [4, N, 3]
-    for worker in range(N):
-        for passed in x[:2, worker], x[2:, worker]:
-            assert sorted(passed.ravel()) == list(range(worker, 24, N))
-        assert (x[:2, worker] != x[2:, worker]).any()
+    assert sorted(x[:2].flat) == sorted(x[2:].flat) == [*range(24)]
+    assert all(len(set(shard % N)) > 1 for shard in shards_in(x[:2]))
+    assert (x[:2] != x[2:]).any(axis=(0, 2)).all()
     again = new()
     again.set_state(state)
     for batch in rest:

@@ -9,6 +9,7 @@ import pytest
 
 import decentral_jax as dj
 from decentral_jax.checkpoints import Checkpoints
+from decentral_jax.data import _ordered
 from tests.reference import ordering
 
 VECTORS = np.random.default_rng(0).standard_normal((75, 5), "float32")
@@ -31,7 +32,7 @@ def test_the_epochs_follow_the_reference_also_after_an_interruption(shape):
             state = step(state, pair)
             read += [numbers.reshape(4, 3) for _, numbers in pair]
     epochs = np.reshape(read, (3, 6, 4, 3)).swapaxes(1, 2)
-    assert sorted(epochs[0].flat) == [*range(72)]
+    assert len(set(epochs[0].flat)) == 72
     grads = VECTORS[epochs[0]].mean(2)
     orders = ordering.run("d_grab", lambda _, i, k: grads[i, k], 6, 4, 2)
     np.testing.assert_array_equal(epochs, epochs[0][np.arange(4)[:, None], orders])
@@ -179,3 +180,52 @@ def test_prefetch_passes_on_an_exception_that_cannot_be_changed():
 
     with pytest.raises(Damaged):
         next(dj.data.prefetch(read(), dj.Workers(2)))
+
+
+def test_sorted_data_give_mixed_microbatches():
+    labels = np.repeat(np.arange(10), 115)  # The last class fills no step.
+    workers = dj.Workers(8)
+    state = workers.replicate(dj.d_grab(8, 8).init(VECTORS[0]))
+    pairs = list(dj.data.ordered_batches(labels, workers, 32, state))
+    microbatches = np.reshape(pairs, (-1, 16))
+    assert min(len(set(x)) for x in microbatches) > 4
+    assert set(microbatches.flat) == set(range(10))
+
+
+def interrupted_run(folder, seed):
+    """Saves after one step, and returns the rest of the epoch."""
+    workers = dj.Workers(4)
+    tx = dj.d_grab(6, 4)
+    state = workers.replicate(tx.init(VECTORS[0]))
+    batches = dj.data.ordered_batches(np.arange(75), workers, 6, state, seed=seed)
+    next(batches)
+    state = workers.spmd(lambda state: tx.update(VECTORS[:2], state)[1])(state)
+    with Checkpoints(folder, workers) as checkpoints:
+        checkpoints.save(1, workers.replicate(VECTORS[0]), state)
+    return list(batches)
+
+
+def resumed_run(folder, **options):
+    workers = dj.Workers(4)
+    like = workers.replicate((VECTORS[0], dj.d_grab(6, 4).init(VECTORS[0])))
+    with Checkpoints(folder, workers) as checkpoints:
+        _, state = checkpoints.restore(*like).state
+    return list(dj.data.ordered_batches(np.arange(75), workers, 6, state, **options))
+
+
+@pytest.mark.parametrize("seed", [3, None])
+def test_a_restored_run_keeps_its_seed(seed, tmp_path):
+    rest = interrupted_run(tmp_path, seed)
+    np.testing.assert_array_equal(resumed_run(tmp_path), rest)
+    np.testing.assert_array_equal(resumed_run(tmp_path, seed=seed), rest)
+    with pytest.raises(ValueError, match=f"seed must be {seed}, .* got 4"):
+        resumed_run(tmp_path, seed=4)
+
+
+@pytest.mark.parametrize("options", [{}, {"seed": 3}])
+def test_a_checkpoint_without_the_seed_continues(options, tmp_path, monkeypatch):
+    """A program that names no seed has written such a one in the given order."""
+    with monkeypatch.context() as patch:
+        patch.setattr(_ordered, "seed_to_read", lambda _, seed, has_begun: seed)
+        rest = interrupted_run(tmp_path, options.get("seed"))
+    np.testing.assert_array_equal(resumed_run(tmp_path, **options), rest)

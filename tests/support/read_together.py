@@ -10,6 +10,7 @@ import sys
 
 import jax
 import numpy as np
+import pytest
 
 import decentral_jax as dj
 
@@ -21,13 +22,29 @@ def examples():
     return np.arange(EXAMPLES, dtype=np.float32), np.arange(EXAMPLES)
 
 
+def check_partial_data(workers: dj.Workers) -> None:
+    """Each process has only its own workers' examples, which no seed can deal out."""
+    numbers, _ = examples()
+    numbers = np.where(np.isin(np.arange(EXAMPLES) % N, workers.local), numbers, np.nan)
+    with pytest.raises(ValueError, match="equal in all processes") as raised:
+        dj.data.Loader(numbers, workers, BATCH)
+    shards = eval(str(raised.value).partition("shards=")[2].rstrip("."))
+    loader = dj.data.Loader(numbers, workers, BATCH, shards=shards, epochs=2)
+    assert np.isfinite(list(loader)).all()
+
+    state = workers.replicate(dj.d_grab(4, N).init(np.zeros(3)))
+    with pytest.raises(ValueError, match="pass seed=None"):
+        next(dj.data.ordered_batches(numbers, workers, BATCH, state))
+    pairs = dj.data.ordered_batches(numbers, workers, BATCH, state, seed=None)
+    assert np.isfinite(list(pairs)).all()
+
+
 def main(folder: str) -> None:
     jax.config.update("jax_platforms", "cpu")
     dj.initialize(timeout=60)
     workers = dj.Workers(N)
     numbers, labels = examples()
-    # What the other processes read is not there.
-    numbers = np.where(np.isin(np.arange(EXAMPLES) % N, workers.local), numbers, np.nan)
+    check_partial_data(workers)
     loader = dj.data.Loader((numbers, labels), workers, BATCH, seed=3)
     batches = dj.data.prefetch(loader, workers)
     step = workers.spmd(lambda batch: {"loss": dj.average(batch[0].mean())})
