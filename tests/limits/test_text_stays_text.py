@@ -112,10 +112,10 @@ def test_two_metrics_never_share_a_column(tmp_path):
         logger.log(2, {"loss": 1, "Loss": 2})
 
 
-def test_notes_in_a_file_that_continues_stay_text(tmp_path):
+def test_notes_in_a_file_that_continues_stay_as_they_are(tmp_path):
     (tmp_path / "a.csv").write_text("step;loss;note\n1;-inf;=1+1\n")
     dj.metrics.CSV(tmp_path / "a.csv", 1).close()
-    assert cells_of(tmp_path / "a.csv")[1] == ["1", "-inf", "'=1+1"]
+    assert (tmp_path / "a.csv").read_text() == "step;loss;note\n1;-inf;=1+1\n"
 
 
 def test_results_of_experiments_are_not_formulas(tmp_path, monkeypatch):
