@@ -1,7 +1,7 @@
 """Flax nnx trees, without importing Flax: a caller who passes them has imported it."""
 
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -78,69 +78,6 @@ def check_merged(opt_state: PyTree, params: PyTree) -> None:
             "opt_state must be the state as the optimizer returns it, got an "
             "nnx.State: call nnx.merge first, and pass optimizer.opt_state."
         )
-
-
-def tie_in_modules(tree: PyTree) -> str | None:
-    """Describes a variable that the modules of a tree hold in two places, if any.
-
-    A pytree would hold two independent copies: tied weights would become different, and
-    layers that share a stream of random numbers would draw the same ones. A whole
-    module that occurs twice, such as a model and the start of its average, is no tie.
-    """
-    beside = [path for path, _ in models_beside_optimizers(tree)]
-    modules = {id(x): (p, x) for p, x in outermost(tree, "Pytree") if p not in beside}
-    return first_tie(modules.values())
-
-
-def tie_in_one_module(tree: PyTree) -> str | None:
-    """Describes a variable that a single module of a tree holds twice, if any."""
-    ties = (first_tie([module]) for module in outermost(tree, "Pytree"))
-    return next(filter(None, ties), None)
-
-
-def first_tie(parts: Iterable[tuple[Any, PyTree]]) -> str | None:
-    """Describes a variable that is in two places of some trees, each after its path."""
-    places = {}
-    for prefix, part in parts:
-        for path, variable in outermost(part, "Variable"):
-            place = jax.tree_util.keystr((*prefix, *path))
-            first = places.setdefault(id(variable), place)
-            if first != place:
-                return (
-                    f"one {type(variable).__name__} is both {first} and {place}, and "
-                    "would become two: to keep it shared, as for tied weights, pass "
-                    "the state of one nnx.split of all that holds it, and call "
-                    "nnx.merge in the step; for independent copies, pass "
-                    "nnx.clone(model); give each random layer a stream of its own, "
-                    "such as rngs.fork(); call ema.apply_to(model) inside the step"
-                )
-    return None
-
-
-def models_beside_optimizers(tree: PyTree) -> list[tuple[Any, Any]]:
-    """Returns the paths of models that an optimizer of the same tree holds, too.
-
-    Each comes with the path of this `nnx.ModelAndOptimizer`.
-    """
-    owners = {
-        id(optimizer.model): path
-        for path, optimizer in outermost(tree, "Optimizer")
-        if hasattr(optimizer, "model")
-    }
-    modules = outermost(tree, "Pytree") if owners else []
-    return [(path, owners[id(x)]) for path, x in modules if id(x) in owners]
-
-
-def outermost(
-    tree: PyTree, kind: str, library: str = "flax.nnx"
-) -> list[tuple[Any, Any]]:
-    """Returns the outermost nodes of a class of a library, each after its path."""
-    module = sys.modules.get(library)
-    if module is None:
-        return []
-    wanted = getattr(module, kind)
-    pairs = jax.tree.leaves_with_path(tree, is_leaf=lambda x: isinstance(x, wanted))
-    return [(path, x) for path, x in pairs if isinstance(x, wanted)]
 
 
 def static_fields(node: Any, children: Sequence[str]) -> dict[str, Any] | None:

@@ -1,6 +1,5 @@
 """Dtypes and counters that keep numbers accurate, and equal on all workers."""
 
-import contextlib
 import functools
 import json
 from collections.abc import Callable
@@ -11,7 +10,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 from jax.core import Tracer
-from jax.sharding import make_single_device_sharding
 
 from decentral_jax._core.varying import barrier
 
@@ -51,37 +49,20 @@ def is_narrow(tree: PyTree) -> bool:
 def wide_zeros(x: jax.typing.ArrayLike) -> jax.Array:
     """Returns zeros of an array's shape, in its accumulation dtype, and split like it.
 
-    Unlike those of `jnp.zeros_like`, they do not vary inside a `shard_map`: released
-    programs mark a new state with `lax.pcast`, which refuses arrays that do.
+    Unlike those of `jnp.zeros_like`, they do not vary inside a `shard_map`, so that
+    `lax.pcast`, which refuses arrays that do, can mark a whole new state.
     """
     if isinstance(x, jax.ShapeDtypeStruct | jax.Array) and not isinstance(x, Tracer):
-        dtype = widened(jnp.result_type(x.dtype))
-        # A mesh that is set overrides the default device.
-        has_mesh = not jax.sharding.get_abstract_mesh().empty
-        if (device := _only_device(x)) is None or has_mesh:
-            return jnp.zeros_like(x, dtype)
-        # These are not committed, so they follow parameters that move to a mesh later.
-        with jax.default_device(device):
-            return jnp.zeros(x.shape, dtype)
+        return jnp.zeros_like(x, widened(jnp.result_type(x.dtype)))
     x = jnp.asarray(x)
     sharding = jax.typeof(x).sharding
     split = sharding if any(sharding.spec) else None  # along Explicit axes
     return jnp.zeros(x.shape, widened(x.dtype), out_sharding=split)
 
 
-def _only_device(x: jax.Array | jax.ShapeDtypeStruct) -> Any:
-    """Returns the device in whose own memory an array was put without a mesh."""
-    if isinstance(x, Tracer) or not (isinstance(x, jax.Array) and x.committed):
-        return None
-    device = next(iter(x.sharding.device_set))  # which a donated array still has
-    return device if x.sharding == make_single_device_sharding(device) else None
-
-
 def rows_of_zeros(count: int, x: jax.Array) -> jax.Array:
     """Returns room for some copies of an array, each of which is split like it."""
-    device = _only_device(x)
-    with contextlib.nullcontext() if device is None else jax.default_device(device):
-        return jnp.broadcast_to(wide_zeros(x).astype(x.dtype), (count, *x.shape))
+    return jnp.broadcast_to(wide_zeros(x).astype(x.dtype), (count, *x.shape))
 
 
 def with_zeros_for_shapes(tree: PyTree) -> PyTree:

@@ -10,10 +10,10 @@ import jax
 import numpy as np
 import optax
 
-from decentral_jax._core.nnx import is_optimizer, outermost
+from decentral_jax._core.nnx import is_optimizer
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.ties import tied, tied_like, untied
 from decentral_jax.communication import CommunicationCost
-from decentral_jax.mixing import worker_index
 from decentral_jax.traffic import costs_of_step
 from decentral_jax.workers import Workers
 
@@ -118,7 +118,6 @@ class Trainer:
         self._step = self._workers.spmd(
             program.next_state, donate_argnums=0, in_place=False, batch_argnames="batch"
         )
-        self._with_own_keys = self._workers.spmd(self._fold_keys, in_place=False)
 
     def costs(self) -> list[CommunicationCost]:
         """Returns what a worker sends in each step, without training."""
@@ -126,9 +125,13 @@ class Trainer:
         part = jax.tree.map(lambda x: x[:: self._parts], batch)
         state = self._program.start(self._tx, 0)
         layout = self._workers.sizes, self._workers.inner
-        return costs_of_step(
-            self._program.next_state, state, part, self._steps, *layout
-        )
+
+        def step(state: State, batch: PyTree) -> State:
+            new = self._program.next_state(tied(state), batch)
+            return untied(new, only_modules=True)
+
+        state = untied(state, only_modules=True)
+        return costs_of_step(step, state, part, self._steps, *layout)
 
     def curve(
         self, seed: int, evaluated: Iterable[int], report: Callable[[int, float], None]
@@ -153,12 +156,12 @@ class Trainer:
 
     def _start(self, seed: int) -> State:
         """Returns the first state of all workers."""
-        leaves, structure = jax.tree.flatten(self._program.start(self._tx, seed))
+        start = self._program.start(self._tx, seed)
+        leaves, structure = jax.tree.flatten(start)
         # A new `functools.partial` or bound method in a model equals no earlier one, so
         # each seed would compile again. Structures that print alike count as the same.
         structure = self._structures.setdefault(str(structure), structure)
-        state = self._workers.replicate(structure.unflatten(leaves))
-        return self._with_own_keys(state) if outermost(state, "RngKey") else state
+        return self._workers.replicate(tied_like(structure.unflatten(leaves), start))
 
     def _batches(self, seed: int) -> Iterator[PyTree]:
         """Yields the batches. One worker gets every n-th example, from all parts."""
@@ -167,14 +170,6 @@ class Trainer:
         for count, batch in enumerate(batches):
             rows = slice(count % stride, None, stride)
             yield jax.tree.map(lambda x, rows=rows: x[rows], batch)
-
-    def _fold_keys(self, state: State) -> State:
-        """Gives each worker its own streams of random numbers in nnx objects."""
-        index = worker_index(self._workers.axis_name)
-        for _, key in outermost(state, "RngKey"):
-            folded = jax.vmap(jax.random.fold_in, (0, None))(key[...].ravel(), index)
-            key[...] = folded.reshape(key.shape)
-        return state
 
 
 def _one_of(workers: Workers) -> Workers:

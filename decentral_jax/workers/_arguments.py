@@ -15,6 +15,7 @@ from jax.core import Tracer
 
 from decentral_jax._core.checks import check_arrays, check_leading_axes
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.ties import objects_of, untied
 from decentral_jax._core.wording import counted
 from decentral_jax.workers._copies import parts_of
 from decentral_jax.workers._layout import Layout
@@ -50,6 +51,11 @@ class Arguments:
     @functools.cached_property
     def _signature(self) -> inspect.Signature:
         return inspect.signature(self.fn)
+
+    @functools.cached_property
+    def _signature_without_static(self) -> inspect.Signature:
+        parameters = self._signature.parameters.values()
+        return inspect.Signature([p for p in parameters if p.name not in self.static])
 
     @functools.cached_property
     def _is_plain(self) -> bool:
@@ -162,6 +168,28 @@ class Arguments:
         static = {name: given.pop(name) for name in self.static if name in given}
         return given, shared, static
 
+    def untied(
+        self, args: tuple[Any, ...], kwargs: Mapping[str, Any], has_static: bool = True
+    ) -> tuple[tuple[Any, ...], Mapping[str, Any]]:
+        """Returns the arguments of a call, with each nnx object in them only once.
+
+        `tied` restores the own arguments, and the shared ones. Without `has_static`,
+        the call leaves out the static arguments.
+        """
+        if self._is_plain:
+            return untied((args, dict(kwargs)))
+        signature = self._signature if has_static else self._signature_without_static
+        given = signature.bind(*args, **kwargs)
+        own = {k: x for k, x in given.arguments.items() if k not in self.static}
+        shared = {name: own.pop(name) for name in self.shared if name in own}
+        if shared and {*map(id, objects_of(own))} & {*map(id, objects_of(shared))}:
+            raise ValueError(
+                f"an nnx object is both in the shared arguments {sorted(shared)} and "
+                "in the workers' own: pass workers.replicate of it for the own ones."
+            )
+        given.arguments.update(untied(own) | untied(shared))
+        return given.args, given.kwargs
+
     def call(self, static: Mapping[str, Any], own: PyTree, shared: PyTree) -> Any:
         """Calls the function with the arguments that `separate` has returned."""
         with self.layout.around_step():
@@ -196,9 +224,7 @@ class Arguments:
         """Returns `all_named` for a call that leaves out the static arguments."""
         if not self.static:
             return self.all_named(*self.by_role(args, kwargs)[:2])
-        parameters = self._signature.parameters.values()
-        others = [p for p in parameters if p.name not in self.static]
-        return inspect.Signature(others).bind(*args, **kwargs).arguments
+        return self._signature_without_static.bind(*args, **kwargs).arguments
 
     def donated(
         self, numbers: int | Sequence[int], names: str | Sequence[str]

@@ -2,6 +2,7 @@
 
 import functools
 import hashlib
+import logging
 import math
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -14,20 +15,17 @@ from jax.experimental import multihost_utils
 from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 from decentral_jax._collectives.inner import Specs, names_in, present_spec
-from decentral_jax._core.checks import warn_once
 from decentral_jax._core.jax_private import inside_jit
 from decentral_jax._core.keys import is_key, unwrap_keys, wrap_keys
-from decentral_jax._core.nnx import (
-    models_beside_optimizers,
-    tie_in_modules,
-    tie_in_one_module,
-)
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.states import state_attribute
 from decentral_jax._core.wording import counted
 from decentral_jax.processes._agreement import agree
 from decentral_jax.processes._watch import calls
+from decentral_jax.workers._broadcast import of_first_process
 from decentral_jax.workers._layout import Layout
+
+logger = logging.getLogger(__name__)
 
 
 def copies_of(tree: PyTree, layout: Layout, specs: Specs) -> PyTree:
@@ -46,6 +44,8 @@ def copies_of(tree: PyTree, layout: Layout, specs: Specs) -> PyTree:
             jax.block_until_ready(_copies(x, layout.shape, to))
             for x, to in zip(leaves, placed, strict=True)
         )
+    if not alone and not inside_jit():
+        tree = of_first_process(tree)
     on_host = any(isinstance(x, np.ndarray) for x in jax.tree.leaves(tree))
     leaves, structure = jax.tree.flatten(all_workers)
     with layout.own_mesh():
@@ -108,26 +108,11 @@ def _copies(x: Any, shape: tuple[int, ...], sharding: Sharding) -> jax.Array:
     return wrap_keys(copies, x)
 
 
-def check_ties(tree: PyTree) -> None:
-    """Refuses an nnx variable that one module holds twice, and reports other ties.
+def check_not_joint(tree: PyTree) -> None:
+    """Refuses copies of a state whose sum over the workers means something.
 
-    Separate modules may share what nobody changes, such as a frozen layer.
+    Copies of a new one are right, because it is zero.
     """
-    if tie := tie_in_modules(tree):
-        if inside := tie_in_one_module(tree):
-            raise ValueError(f"{inside}.")
-        warn_once(TWO_VARIABLES, tie)
-
-
-def report_copies(tree: PyTree) -> None:
-    """Logs what goes wrong if all workers get copies, once for each place.
-
-    - `nnx.ModelAndOptimizer` updates its own copy of the model.
-    - Some algorithms keep states whose sum over workers means something. Copies of a
-      new one are right, because it is zero.
-    """
-    for paths in models_beside_optimizers(tree):
-        warn_once(TWO_MODELS, *map(jax.tree_util.keystr, paths))
 
     def is_joint(node):
         return state_attribute(node, "joint")
@@ -138,7 +123,12 @@ def report_copies(tree: PyTree) -> None:
             node.count, "is_fully_addressable", True
         )
         if known and np.any(np.asarray(node.count)):
-            warn_once(EQUAL_STATES, type(node).__name__)
+            raise ValueError(
+                f"tree holds one worker's {type(node).__name__} of an earlier step, "
+                "but the workers' states belong together, and copies would train to "
+                "another model: save and restore those of all workers with "
+                "dj.checkpoints.Checkpoints, or start anew with tx.init(params)."
+            )
 
 
 def _report_lost_splits(tree: PyTree, axes: int, layout: Layout) -> None:
@@ -158,33 +148,20 @@ def _report_lost_splits(tree: PyTree, axes: int, layout: Layout) -> None:
             before += held * x.dtype.itemsize
             after += needed * x.dtype.itemsize
     if places:
-        warn_once(LOST_SPLIT, first_of(places), after, before, str(layout.inner))
+        logger.info(
+            "the split over devices at %s is not kept, so that a device holds %d bytes "
+            "of a worker's arrays instead of %d: to split them, give the workers inner "
+            "axes, and pass specs",
+            first_of(places),
+            after,
+            before,
+        )
 
 
 def first_of(places: Sequence[str]) -> str:
     """Names the first of some arrays in a message, and counts the others."""
     others = len(places) - 1
     return places[0] + f" and {counted(others, 'other array')}" * bool(others)
-
-
-TWO_MODELS = (
-    "the model at %s and that of the optimizer at %s become two, and only the "
-    "optimizer's will be trained: create nnx.Optimizer(model, tx, wrt=nnx.Param), and "
-    "call optimizer.update(model, grads)"
-)
-LOST_SPLIT = (
-    "the split over devices at %s is lost, so that a device holds %d bytes of a "
-    "worker's arrays instead of %d: only a split over the workers' inner axes, %s, "
-    "with the same names and sizes, is kept. Give each worker several devices, as in "
-    'dj.Workers(2, inner={"fsdp": 4}), and pass specs, such as jax.P("fsdp"); or pass '
-    "specs=jax.P() if whole copies are meant"
-)
-TWO_VARIABLES = "%s. Two copies do no harm only if no step changes either of them"
-EQUAL_STATES = (
-    "all workers get the same %s of an earlier step, but the states of the workers "
-    "belong together: training would end at a different point. Save and restore those "
-    "of all workers with dj.checkpoints.Checkpoints, or start with tx.init(params)"
-)
 
 
 def parts_of(

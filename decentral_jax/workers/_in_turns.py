@@ -36,7 +36,7 @@ def in_turns(
     fn: Callable[P, R],
     *,
     active: jax.typing.ArrayLike | None = None,
-    otherwise: PyTree = None,
+    otherwise: PyTree = ...,
 ) -> Callable[P, R]:
     """Lets the workers that share a device run a function one after another.
 
@@ -50,15 +50,17 @@ def in_turns(
       fn: A function that returns a pytree of arrays. Its arguments may be anything. It
         may change the nnx objects among them, as batch normalization and dropout do.
       active: A Boolean scalar, such as that of `dj.uses_gradient`. If it is False, this
-        worker computes nothing, and all its results are zeros. Its nnx objects stay as
-        they are, except that their streams of random numbers advance.
-      otherwise: What an idle worker gets in place of zeros: a tree like the results, in
-        which None stands for the zeros of any part. Pass the old values of a state that
-        `fn` returns, as in `otherwise=(None, batch_stats)`.
+        worker computes nothing, and its loss and its gradient are zeros. Its nnx
+        objects stay as they are, except that their streams of random numbers advance.
+      otherwise: What an idle worker gets: a tree like the results, in which None stands
+        for the zeros of any part. It is required with `active`, unless `fn` returns
+        only a loss, a gradient of its first argument, or both. Pass the old values of a
+        state that `fn` returns, as in `otherwise=(None, batch_stats)`.
 
     Raises:
       ValueError: From the returned function, if `fn` communicates between workers,
-        calls `dj.worker_index`, or adds or removes variables of an nnx argument.
+        calls `dj.worker_index`, or adds or removes variables of an nnx argument; or if
+        its results need `otherwise`.
       TypeError: If you differentiate the returned function.
 
     Example:
@@ -82,6 +84,8 @@ def in_turns(
         trace = jax.make_jaxpr(functools.partial(objects.call, fn), return_shape=True)
         program, (_, shapes) = trace(old)
         _check_axes(program)
+        if flag is not None and otherwise is ...:
+            _check_loss_and_gradient(shapes, [*args, *kwargs.values()][:1])
         if flag is None and is_looking_for_nans():  # A trace has lost the lines.
             return fn(*args, **kwargs)
         program = without_own_references(program)
@@ -101,9 +105,40 @@ def in_turns(
                 new.update(zip(streams, run_program(counting, old), strict=True))
         objects.update(new)
         results = jax.tree.structure(shapes).unflatten(outputs[len(changed) :])
-        return results if flag is None else _unless_idle(flag, results, otherwise)
+        if flag is None or otherwise is ...:
+            return results
+        return _unless_idle(flag, results, otherwise)
 
     return wrapped
+
+
+def _check_loss_and_gradient(results: PyTree, params: PyTree) -> None:
+    """Refuses results for which zeros may be wrong, such as batch statistics."""
+    nnx = sys.modules.get("flax.nnx")
+
+    def is_loss(x: Any) -> bool:
+        return isinstance(x, jax.ShapeDtypeStruct) and not x.shape
+
+    def is_gradient(tree: PyTree) -> bool:
+        if nnx is not None and isinstance(tree, nnx.State | nnx.Pytree):
+            return True
+        # A gradient may leave out the leaves that are frozen, or are not arrays.
+        return _shapes_by_path([tree]).items() <= _shapes_by_path(params).items()
+
+    is_pair = type(results) is tuple and len(results) == 2
+    if is_pair and is_loss(results[0]) and is_gradient(results[1]):
+        return
+    if not (is_loss(results) or is_gradient(results)):
+        raise ValueError(
+            "otherwise is required if fn returns more than a loss and a gradient, got "
+            f"{jax.tree.structure(results)}: pass what an idle worker gets, as in "
+            "otherwise=(None, batch_stats), or otherwise=None if zeros are right."
+        )
+
+
+def _shapes_by_path(tree: PyTree) -> dict[Any, tuple[int, ...]]:
+    pairs = jax.tree.leaves_with_path(tree)
+    return {path: getattr(x, "shape", ()) for path, x in pairs}
 
 
 def _unless_idle(active: jax.Array, results: R, otherwise: PyTree) -> R:

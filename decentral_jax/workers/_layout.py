@@ -289,9 +289,16 @@ class Layout:
         # The barriers keep XLA from fusing the reshapes into the computation. Fused
         # reshapes would prevent in-place updates of donated arrays.
         def one_device(own, shared):
-            own = jax.tree.map(lambda x: jnp.squeeze(x, unit_axes), own)
-            own = lax.optimization_barrier(own)
-            results = lax.optimization_barrier(fn(own, shared))
+            leaves, structure = jax.tree.flatten(own)
+            refs = {i: x for i, x in enumerate(leaves) if _is_ref(x)}
+            values = [x[...] if i in refs else x for i, x in enumerate(leaves)]
+            values = [jnp.squeeze(x, unit_axes) for x in values]
+            values = lax.optimization_barrier(values)
+            # A view of a Ref cannot be an argument, so `fn` changes a new one.
+            values = [jax.new_ref(x) if i in refs else x for i, x in enumerate(values)]
+            results = lax.optimization_barrier(fn(structure.unflatten(values), shared))
+            for i, ref in refs.items():
+                ref[...] = jnp.expand_dims(values[i][...], unit_axes)
             return jax.tree.map(lambda x: jnp.expand_dims(x, unit_axes), results)
 
         mapped = jax.shard_map(
@@ -311,13 +318,20 @@ class Layout:
 
         # `shard_map` moves no array whose type says that it is elsewhere.
         def moved(tree, lead):
-            return jax.tree.map(
-                lambda x: jax.sharding.reshard(x, self.typed(x, lead, len(lead))), tree
-            )
+            def move(x):
+                if _is_ref(x):
+                    return x
+                return jax.sharding.reshard(x, self.typed(x, lead, len(lead)))
+
+            return jax.tree.map(move, tree)
 
         return lambda own, shared: mapped(
             moved(own, self.spec), moved(shared, PartitionSpec())
         )
+
+
+def _is_ref(x: Any) -> bool:
+    return isinstance(jax.typeof(x), jax.ref.AbstractRef)
 
 
 def with_auto_axes(mesh: Mesh) -> Mesh:

@@ -18,6 +18,7 @@ import jax
 
 from decentral_jax._core.nnx import variables_of
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.ties import has_ties, objects_of
 
 Call = tuple[tuple[Any, ...], Mapping[str, Any]]
 
@@ -45,24 +46,40 @@ def _call(by_place: dict[Any, Any], positional: int) -> Call:
     return tuple(map(by_place.pop, range(positional))), by_place
 
 
+class UnexpectedObjects(Exception):
+    """Ends the trace of a call in which nobody has looked for nnx objects."""
+
+
 class Objects:
     """Flattens the nnx objects that one function receives as whole arguments.
 
     It leaves the arguments at the `static` positions and names as they are, and keeps
     no object alive.
+
+    Attributes:
+      are_expected: Whether any call has had an nnx object, at any depth. Until then,
+        calls skip the search, which takes longer than a step of plain arrays. An object
+        changes the structure of the arguments, so JAX traces the first such call.
     """
 
     def __init__(self, static: Container[int | str]):
+        self.are_expected = False
         self._static = static
         # By position or name: the object of the last call, and what is known of it.
         self._last: dict[int | str, tuple[Callable[[], Any], _Outline | None]] = {}
+
+    def notice(self, tree: PyTree) -> None:
+        """Raises `UnexpectedObjects` for the first traced arguments that hold any."""
+        if not self.are_expected and objects_of(tree):
+            self.are_expected = True
+            raise UnexpectedObjects
 
     def flattened(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> tuple[Call, Call]:
         """Returns the arguments with a `Flat` in place of each nnx object.
 
-        In the second result, trees with the caller's variables take their place.
+        The second result is for `variables_and_ties`.
         """
         kind = getattr(sys.modules.get("flax.nnx"), "Pytree", None)
         if not any(kind in type(x).__mro__ for x in (*args, *kwargs.values())):
@@ -81,7 +98,7 @@ class Objects:
             self._last[place] = weakref.ref(x, self._forgetting(place)), None
         elif outline is None or outline.is_whole:
             if outline and (leaves := outline.leaves()) is not None:
-                return Flat(leaves, outline.structure), outline.variables
+                return Flat(leaves, outline.structure), outline
             self._last[place] = reference, _Outline(x)
         return Flat(*jax.tree.flatten(x)), x
 
@@ -91,12 +108,39 @@ class Objects:
         return lambda _: (objects := alive()) and objects._last.pop(place, None)
 
 
+def variables_and_ties(held: PyTree) -> tuple[list[Any], bool]:
+    """Returns the variables of `objects_of`, and whether any object occurs twice."""
+    nnx = sys.modules["flax.nnx"]
+    variables, ids, outlines = [], [], []
+
+    def visit(node: Any) -> bool:
+        classes = type(node).__mro__
+        if _Outline in classes:
+            outlines.append(node)
+            variables.extend(node.variables)
+            ids.extend(node.ids)
+        elif nnx.Variable in classes:
+            variables.append(node)
+            ids.append(id(node))
+            return True
+        elif nnx.Pytree in classes:
+            ids.append(id(node))
+        return False
+
+    jax.tree.leaves(held, is_leaf=visit)
+    if len(set(ids)) == len(ids) and not any(x.has_ties for x in outlines):
+        return variables, False
+    return list({id(x): x for x in variables}.values()), True
+
+
 class _Outline:
     """What determines the structure of an nnx object, to notice any change of it."""
 
     def __init__(self, root: Any):
         nnx = sys.modules["flax.nnx"]
         self.structure, self.variables = jax.tree.structure(root), variables_of(root)
+        self.ids = [*map(id, objects_of(root))]
+        self.has_ties = has_ties(root)
         # Views of what the containers in the object hold. They follow changes.
         self._views: list[Any] = []
 

@@ -6,6 +6,7 @@ import jax
 
 from decentral_jax._collectives.axis import AxisName
 from decentral_jax._core.nnx import is_optimizer
+from decentral_jax._core.ties import has_ties
 from decentral_jax.evaluation import averaged, eval_params
 
 
@@ -15,23 +16,15 @@ def one_model(opt_state: Any, params: Any, axis_name: AxisName) -> Any:
         return _one_train_state(opt_state, axis_name)
     if not is_optimizer(opt_state):
         return eval_params(opt_state, params, axis_name)
-    return _one_nnx_model(opt_state, params, axis_name, graph=None)
+    return _one_nnx_model(opt_state, params, axis_name)
 
 
-def one_state(optimizer: Any, state: Any, graph: Any, axis_name: AxisName) -> Any:
-    """Returns the state of the model to evaluate, from the parts of `nnx.split`."""
+def _one_nnx_model(opt_state: Any, model: Any, axis_name: AxisName) -> Any:
+    """Changes a model in place."""
     from flax import nnx
 
-    model = nnx.merge(graph, state, copy=True)
-    return nnx.state(_one_nnx_model(optimizer, model, axis_name, True), graph=True)
-
-
-def _one_nnx_model(
-    opt_state: Any, model: Any, axis_name: AxisName, graph: bool | None
-) -> Any:
-    """Changes a model in place. `graph` is the mode of nnx; None is the program's."""
-    from flax import nnx
-
+    # The tree mode of nnx refuses shared variables. None is the program's own mode.
+    graph = True if has_ties(model) else None
     trained = nnx.state(model, opt_state.wrt, graph=graph)
     if not jax.tree.leaves(trained):
         raise ValueError(

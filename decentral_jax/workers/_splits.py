@@ -16,6 +16,7 @@ from jax.sharding import NamedSharding
 
 from decentral_jax._collectives.inner import names_in
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.ties import tied
 from decentral_jax.workers._arguments import Arguments
 from decentral_jax.workers._in_place import InPlace
 
@@ -50,7 +51,8 @@ def split_alike(
 
     def place(results: PyTree, path: Path = ()) -> PyTree:
         if isinstance(results, InPlace):
-            values = results.aligned(arguments.all_named(placed, shared), _constrained)
+            named = arguments.all_named(tied(placed), tied(shared))
+            values = results.aligned(named, _constrained)
             return dataclasses.replace(
                 results, results=place(results.results), values=values
             )

@@ -3,9 +3,8 @@
 import functools
 import hashlib
 import inspect
-import math
 import types
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar
 
 import jax
@@ -13,28 +12,28 @@ from jax.core import Tracer
 from jax.sharding import AxisType
 from jax.stages import Wrapped
 
-from decentral_jax._core.checks import warn_once
 from decentral_jax._core.jax_private import at_top_level, inside_jit
-from decentral_jax._core.nnx import (
-    first_tie,
-    take_cache_of_partial,
-    tie_in_modules,
-    variables_of,
-)
+from decentral_jax._core.nnx import take_cache_of_partial
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.ties import has_ties, objects_of, tied
 from decentral_jax._jaxpr_analysis.overlap import CutStep, has_marks
 from decentral_jax.processes._agreement import agree, agrees
+from decentral_jax.processes._interrupts import uninterrupted
 from decentral_jax.processes._watch import calls
 from decentral_jax.workers._arguments import Arguments, Donated
 from decentral_jax.workers._compiler_options import known
 from decentral_jax.workers._in_place import InPlace
-from decentral_jax.workers._objects import Call, Objects, unflattened
+from decentral_jax.workers._objects import (
+    Call,
+    Objects,
+    UnexpectedObjects,
+    unflattened,
+    variables_and_ties,
+)
 from decentral_jax.workers._overlap import OVERLAP_OPTIONS, ThreePrograms
-from decentral_jax.workers._references import objects_of, with_objects
 from decentral_jax.workers._specialize import Specializer, remember
 from decentral_jax.workers._splits import sharding_of, split_alike
 from decentral_jax.workers._stages import InPlaceStage
-from decentral_jax.workers._starts import Starts
 from decentral_jax.workers._tracing import OneWorker, trace_one_worker
 
 P = ParamSpec("P")
@@ -74,7 +73,7 @@ class Spmd(Generic[P, R]):
         self,
         arguments: Arguments,
         donated: Donated,
-        in_place: bool | None,
+        in_place: bool,
         specialize: bool,
         options: tuple[tuple[str, Any], ...],
     ):
@@ -83,10 +82,7 @@ class Spmd(Generic[P, R]):
         self._arguments, self._options = arguments, options
         self._donated = donated
         self._in_place = in_place
-        self._is_first_call = True
         self._calls_with_host_batches = 0
-        self._starts = Starts(arguments)
-        self._compares_starts = math.prod(layout.shape) > 1
         self._has_processes = not layout.replicated.is_fully_addressable
         self._specializer = Specializer(self._has_processes) if specialize else None
         # Along Explicit axes, the types of the results say how they are split.
@@ -104,18 +100,29 @@ class Spmd(Generic[P, R]):
         """Returns `_all_workers` with these further arguments; for equal ones, once."""
         if key not in self._jitted:
             setting = self._arguments, self._donated, self._in_place
-            self._jitted[key] = _all_workers(*setting, self._starts, *key)
+            self._jitted[key] = _all_workers(*setting, self._objects, *key)
         return self._jitted[key]
 
+    @uninterrupted
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         if self._has_processes:
             self._compare_batches(args, kwargs)
+        if not self._objects.are_expected:
+            try:
+                return self._call((args, kwargs), (args, kwargs), ())
+            except UnexpectedObjects:
+                # JAX would take its slow path for arguments whose call has once failed.
+                for jitted in self._jitted.values():
+                    getattr(jitted, "clear_cache")()  # noqa: B009
         take_cache_of_partial()
         flat, held = self._objects.flattened(args, kwargs)
-        variables = None
-        if self._in_place or self._is_first_call:
-            variables = self._variables(held, args, kwargs)
-            self._is_first_call = False
+        variables, is_tied = variables_and_ties(self._named(*held))
+        if is_tied:
+            flat = self._arguments.untied(args, kwargs)
+        return self._call((args, kwargs), flat, variables)
+
+    def _call(self, call: Call, flat: Call, variables: Sequence[Any]) -> Any:
+        """Runs a call with `flat` as its arguments, and changes its nnx `variables`."""
         try:
             with self._layout.own_mesh():
                 placed = self._arguments.placed(*flat)
@@ -123,23 +130,19 @@ class Spmd(Generic[P, R]):
                     results = self._run(self._choose(*placed), *placed)
                 else:
                     jitted = self._general if at_top_level() else self._nested
-                    self._compare_starts(jitted, *placed)
                     results = jitted(*placed[0], **placed[1])
         except TypeError:
             # Check only after an error: in every step, the check of a large tree would
             # take too long.
-            given: Any = args, kwargs
             if self._has_processes:
-                given = self._arguments.joined_with_other_processes(args, kwargs)
-            self.one_worker(*given[0], **given[1])
+                call = self._arguments.joined_with_other_processes(*call)
+            self.one_worker(*call[0], **call[1])
             raise
         if not self._layout.can_queue_calls:
             jax.block_until_ready(results)
         if not isinstance(results, InPlace):
             return results
-        if variables is None:
-            variables = self._variables(held, args, kwargs)
-        return results.write(variables, lambda: self._named(args, kwargs))
+        return results.write(variables, lambda: self._named(*call))
 
     def _compare_batches(self, args: Any, kwargs: Any) -> None:
         """Checks that all processes divide the same batch, in calls 1, 2, 4, and so on.
@@ -162,34 +165,10 @@ class Spmd(Generic[P, R]):
                 )
         self._calls_with_host_batches = call
 
-    def _compare_starts(self, jitted: Wrapped, args: Any, kwargs: Any) -> None:
-        """Compares the workers' models before the first call, which may donate them."""
-        if not self._compares_starts or inside_jit():
-            return
-        own = self._arguments.separate(*unflattened(args, kwargs))[0]
-        if not any(isinstance(x, Tracer) for x in jax.tree.leaves(own)):
-            jitted.trace(*args, **kwargs)  # The call reuses this trace.
-            self._starts.compare(own)
-            self._compares_starts = False
-
     def _named(self, args: Any, kwargs: Any) -> dict[str, PyTree]:
         """Returns the arguments of a call by name, except for static ones."""
         own, shared, _ = self._arguments.by_role(args, kwargs)
         return self._arguments.all_named(own, shared)
-
-    def _variables(self, held: Call, args: Any, kwargs: Any) -> list[Any]:
-        """Returns the nnx variables of a call, after a check that none is tied.
-
-        `held` has the same variables as the arguments, in trees that flatten quickly.
-        """
-        variables = variables_of(self._named(*held))
-        if len(set(map(id, variables))) < len(variables):
-            named = self._named(args, kwargs)
-            if self._in_place:
-                raise ValueError(f"{first_tie([((), named)])}.")
-            if tie := tie_in_modules(named):
-                warn_once(tie)
-        return variables
 
     def __get__(self, instance: Any, owner: Any = None) -> Any:
         """Binds a method to its object; other functions in a class stay as they are."""
@@ -230,13 +209,13 @@ class Spmd(Generic[P, R]):
         Returns it, or what `then` makes of it and its arguments in that layout.
         """
         own, shared, static = self._arguments.separate(*unflattened(args, kwargs))
+        self._objects.notice((own, shared))
         self._arguments.check(own, shared)
         setting = self._arguments, self._donated, self._in_place, static
         found = []
 
         def one_worker(own, shared):
             traced = trace_one_worker(*setting, own, shared)
-            self._starts.note(traced, own)
             found.append(
                 then(traced, jax.tree.leaves((own, shared))) if then else traced
             )
@@ -259,7 +238,6 @@ class Spmd(Generic[P, R]):
             finally:
                 calls.prepares = False
             self._compared.add(key)
-        self._compare_starts(program.jitted, args, kwargs)
         # While being traced, the function does not run.
         if program.is_traced or not self._has_processes:
             results = program.jitted(*args, **kwargs)
@@ -291,7 +269,7 @@ class Spmd(Generic[P, R]):
     def _in_three(self, traced: OneWorker, leaves: list[Any]) -> ThreePrograms | None:
         def jit(run: Callable[..., PyTree], donates: bool) -> Wrapped:
             donated = self._donated if donates else ()
-            setting = self._arguments, donated, self._in_place, self._starts
+            setting = self._arguments, donated, self._in_place, self._objects
             return _all_workers(*setting, self._options, run=run)
 
         step = CutStep(traced.closed, leaves)
@@ -316,6 +294,11 @@ class Spmd(Generic[P, R]):
 
     def _stage(self, name: str, args: Any, kwargs: Any) -> Any:
         """Calls a method of the jitted function that a call would run."""
+        named = self._named(args, kwargs)
+        self._objects.are_expected |= bool(objects_of(named))
+        is_tied = has_ties(named)
+        if is_tied:
+            args, kwargs = self._arguments.untied(args, kwargs)
         with self._layout.own_mesh():
             args, kwargs = self._arguments.placed(args, kwargs)
             jitted = self._general
@@ -323,18 +306,22 @@ class Spmd(Generic[P, R]):
                 jitted = self._choose(args, kwargs).jitted
             found = getattr(jitted, name)(*args, **kwargs)
         if isinstance(found, InPlace):
-            objects = objects_of(self._named(args, kwargs))
-            results = with_objects(found.results, objects)
-            return jax.eval_shape(lambda x: x, results)
-        if name != "eval_shape" and isinstance(found.out_info, InPlace):
-            return InPlaceStage(found, self._write)
+            return jax.eval_shape(lambda x: x, found.returned(named))
+        if name != "eval_shape" and (is_tied or isinstance(found.out_info, InPlace)):
+            return InPlaceStage(found, self._run_compiled)
         return found
 
-    def _write(self, results: InPlace, args: Any, kwargs: Any) -> Any:
-        """Writes the changes of a program that was compiled ahead of time."""
+    def _run_compiled(self, program: Any, args: Any, kwargs: Any) -> Any:
+        """Runs a program that was compiled ahead of time, and writes its changes."""
         # Such a program is called without its static arguments.
         named = self._arguments.named_without_static(args, kwargs)
-        return results.write(variables_of(named), lambda: named)
+        variables, is_tied = variables_and_ties(named)
+        if is_tied:
+            args, kwargs = self._arguments.untied(args, kwargs, has_static=False)
+        results = program(*args, **kwargs)
+        if not isinstance(results, InPlace):
+            return results
+        return results.write(variables, lambda: named)
 
     def _cache_size(self) -> int:
         """Returns the number of compiled programs, like that of a jitted function."""
@@ -357,9 +344,14 @@ class Spmd(Generic[P, R]):
         function of both for one worker; the sizes of the worker and inner axes; and
         their type.
         """
+        if has_ties(self._named(args, kwargs)):
+            args, kwargs = self._arguments.untied(args, kwargs)  # pyright: ignore
         own, shared, static = self._arguments.separate(args, kwargs)
         self._arguments.check(own, shared)
-        call = functools.partial(self._arguments.call, static)
+
+        def call(own: PyTree, shared: PyTree) -> R:
+            return self._arguments.call(static, tied(own), tied(shared))
+
         layout = self._layout
         kind = AxisType.Explicit if layout.is_explicit else AxisType.Auto
         return own, shared, call, layout.sizes, layout.inner, kind
@@ -368,8 +360,8 @@ class Spmd(Generic[P, R]):
 def _all_workers(
     arguments: Arguments,
     donated: Donated,
-    in_place: bool | None,
-    starts: Starts,
+    in_place: bool,
+    objects: Objects,
     options: tuple[tuple[str, Any], ...],
     shardings: tuple[Any, ...] = (),
     run: Callable[..., PyTree] | None = None,
@@ -378,9 +370,8 @@ def _all_workers(
 
     Results are split like the workers' own arguments, of which `shardings` has one
     entry per leaf; if empty, XLA chooses. `run` is one worker's program, a function of
-    the own and the shared arguments. If None, the function is traced and checked, and
-    `starts` receives its program. A call may pass further trees with worker axes for
-    `run`, as `_handed`.
+    the own and the shared arguments. If None, the function is traced and checked. A
+    call may pass further trees with worker axes for `run`, as `_handed`.
     """
 
     @functools.wraps(arguments.fn)
@@ -392,11 +383,10 @@ def _all_workers(
             if run is not None:
                 return run(own, shared, *handed)
             setting = arguments, donated, in_place, static
-            traced = trace_one_worker(*setting, own, shared)
-            starts.note(traced, own)
-            return traced(own, shared)
+            return trace_one_worker(*setting, own, shared)(own, shared)
 
         if run is None:
+            objects.notice((own, shared))
             arguments.check(own, shared)
         results = arguments.layout.map(one_worker)((own, *_handed), shared)
         if isinstance(results, InPlace):

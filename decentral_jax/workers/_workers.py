@@ -14,20 +14,19 @@ from jax.sharding import AxisType, Mesh, PartitionSpec, Sharding
 from decentral_jax._collectives.axis import AxisName
 from decentral_jax._collectives.inner import Specs, check_inner
 from decentral_jax._core.checks import check_arrays, check_axis_name, check_leading_axes
-from decentral_jax._core.nnx import is_optimizer, tie_in_one_module
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.ties import tied_like
 from decentral_jax._core.wording import counted
 from decentral_jax.processes._agreement import join_launched_job
 from decentral_jax.topology import AnyTopology, check_topology
 from decentral_jax.workers._arguments import Arguments, reads_nothing, static_names
 from decentral_jax.workers._compiler_options import for_every_step
 from decentral_jax.workers._copies import (
-    check_ties,
+    check_not_joint,
     copies_of,
     first_worker,
     gathered,
     parts_of,
-    report_copies,
 )
 from decentral_jax.workers._layout import (
     Layout,
@@ -35,10 +34,10 @@ from decentral_jax.workers._layout import (
     sizes_of,
     with_auto_axes,
 )
-from decentral_jax.workers._one_model import one_model, one_state
+from decentral_jax.workers._one_model import one_model
 from decentral_jax.workers._placement import device_groups
 from decentral_jax.workers._spmd import P, R, Spmd
-from decentral_jax.workers._starts import remember_copies
+from decentral_jax.workers._streams import own_keys, positions_of_streams
 
 
 class Workers:
@@ -92,9 +91,9 @@ class Workers:
       ValueError: If a process of the job would get no worker, or if the axes or
         `repr(topology)` differ between the processes. This check, and the two below,
         are skipped if you pass `devices` or a mesh.
-      RuntimeError: If Open MPI or `python -m decentral_jax.launch --processes N` has
-        started several processes, and JAX has computed before they are connected. If
-        it has not, the workers call `dj.initialize` for you.
+      RuntimeError: If a launcher, such as `srun`, `mpirun`, or ours, has started
+        several processes, and JAX has computed before they are connected. If it has
+        not, the workers call `dj.initialize` for you.
       TimeoutError: If another process does not create its workers within the timeout of
         `dj.initialize`.
 
@@ -167,15 +166,17 @@ class Workers:
     def __repr__(self) -> str:
         return f"Workers({self.num_workers} on {counted(self.num_devices, 'device')})"
 
-    def replicate(self, tree: PyTree, *, specs: Specs = None) -> PyTree:
-        """Gives every worker a copy of a tree.
+    def replicate(
+        self, tree: PyTree, *, specs: Specs = None, equal_keys: bool = False
+    ) -> PyTree:
+        """Gives every worker a copy of a tree, with its own random numbers.
 
-        If the tree holds a PRNG key, all workers get the same key. To give each worker
-        its own random numbers, call
-        `jax.random.fold_in(key, dj.worker_index(workers.axis_name))` in the step.
+        Each worker gets its own version of every PRNG key, such as that of a dropout
+        layer. Keys in an optimizer's state stay equal. What Flax nnx modules of the
+        tree share, such as a layer or tied weights, stays shared within each worker.
 
-        With several processes, each one copies its own tree to its own workers, so all
-        must pass equal values. The first call of a step warns if they have not.
+        With several processes, all must call this method, and all workers get the
+        values of process 0. To start workers apart, use `Workers.shard`.
 
         Args:
           tree: A pytree of arrays without worker axes, such as a Flax `TrainState`.
@@ -183,24 +184,34 @@ class Workers:
             `jax.sharding.PartitionSpec` per array or subtree, or a function that takes
             an array and returns its spec. The specs leave out the worker axes. By
             default, an array that is already split over the inner axes keeps this
-            split. Any other array is copied in full to each of the worker's devices,
-            with a warning if it was split.
+            split. Any other array is copied in full to each of the worker's devices.
+          equal_keys: Pass True to copy all PRNG keys unchanged, so that the workers
+            draw the same numbers. :doc:`/reference/steps` says what counts as a key.
 
         Returns:
           The same tree with leading worker axes, on the workers' devices.
 
         Raises:
-          ValueError: If one Flax nnx module holds a variable twice, as with tied
-            weights. If separate modules share a variable, each gets its own copy, and
-            you get a warning.
+          ValueError: If the tree holds one worker's used state of an algorithm whose
+            states belong together, such as `dj.dsgt`; or if another process passes
+            arrays of different shapes or dtypes.
         """
         check_arrays("tree", tree)
-        check_ties(tree)
+        if not isinstance(equal_keys, bool):
+            raise TypeError(
+                f"equal_keys must be True or False, got {equal_keys!r}: pass one of "
+                "these."
+            )
         if self.num_workers > 1:
-            report_copies(tree)
-        copies = copies_of(tree, self._layout, specs)
-        remember_copies(copies)
-        return copies
+            check_not_joint(tree)
+        copies, structure = jax.tree.flatten(copies_of(tree, self._layout, specs))
+        streams = positions_of_streams(tree)
+        if streams and self.num_workers > 1 and not equal_keys:
+            fold = self.spmd(own_keys, static_argnames="axis_name")
+            keys = fold([copies[i] for i in streams], axis_name=self.axis_name)
+            for i, key in zip(streams, keys, strict=True):
+                copies[i] = key
+        return tied_like(structure.unflatten(copies), tree)
 
     def sharding_of(self, x: Any) -> Sharding:
         """Returns the sharding that an array `x` with leading worker axes should have.
@@ -255,7 +266,8 @@ class Workers:
         """
         shape = self.local.shape if local else self.shape
         check_leading_axes("tree", tree, shape)
-        return parts_of(tree, self._layout, specs, shape if local else None)
+        parts = parts_of(tree, self._layout, specs, shape if local else None)
+        return tied_like(parts, tree)
 
     def gather(self, tree: PyTree) -> PyTree:
         """Collects all workers' parts of a tree, and returns them as NumPy arrays.
@@ -274,7 +286,7 @@ class Workers:
             of `dj.initialize`. When this timeout expires, the whole job may end before
             you can catch the error.
         """
-        return gathered(tree)
+        return tied_like(gathered(tree), tree)
 
     def model(
         self, opt_state: Any, params: Any = None, *, split: bool | None = None
@@ -310,17 +322,10 @@ class Workers:
         if split is None:
             is_local = self.sharding.is_fully_addressable
             split = self._layout.is_explicit or (bool(self.inner) and is_local)
-        if is_optimizer(opt_state) and tie_in_one_module(params):
-            from flax import nnx
-
-            # As a pytree, the model would hold a shared variable twice.
-            graph, state = nnx.split(params, graph=True)
-            step = self.spmd(one_state, static_argnames=("graph", "axis_name"))
-            one = step(opt_state, state, graph=graph, axis_name=self.axis_name)
-            return nnx.merge(graph, first_worker(one, self._layout, split))
-        step = self.spmd(one_model, static_argnames="axis_name")
+        # `one_model` writes the mean into its copy of an nnx model.
+        step = self.spmd(one_model, in_place=False, static_argnames="axis_name")
         one = step(opt_state, params, axis_name=self.axis_name)
-        return first_worker(one, self._layout, split)
+        return tied_like(first_worker(one, self._layout, split), one)
 
     def spmd(
         self,
@@ -328,7 +333,7 @@ class Workers:
         donate_argnums: int | Sequence[int] = (),
         *,
         donate_argnames: str | Sequence[str] = (),
-        in_place: bool | None = None,
+        in_place: bool = True,
         batch_argnames: str | Sequence[str] = (),
         shared_argnames: str | Sequence[str] = (),
         static_argnames: str | Sequence[str] = (),
@@ -338,15 +343,14 @@ class Workers:
     ) -> Spmd[P, R]:
         """Takes a function for one worker, and compiles it so that all workers run it.
 
-        Use it in place of `jax.jit`, and call it once, before the loop: each call
+        Use it in place of `jax.jit` or `nnx.jit`, once, before the loop: each call
         returns a new function, which is compiled again.
 
         All workers must communicate in the same steps, so a worker's own data must not
         decide whether it does. The first call checks this rule. Integer and Boolean
-        scalars among the arguments may decide, so keep them equal. That call also warns
-        if the workers start from different parameters that their algorithm would never
-        bring together. :doc:`/reference/steps` has the details of these checks, of
-        `in_place` and `specialize`, and of the results' shardings.
+        scalars among the arguments may decide, so keep them equal.
+        :doc:`/reference/steps` has the details of this check, of `in_place` and
+        `specialize`, and of the results' shardings.
 
         Args:
           fn: A function that takes and returns one worker's pytrees. It communicates
@@ -356,11 +360,8 @@ class Workers:
             results, as in `jax.jit`. List the arguments that hold the training state.
           donate_argnames: The same, by the names of parameters of `fn`.
           in_place: Whether the changes that `fn` makes to Flax nnx arguments reach your
-            objects. Pass True for a training step, which then behaves as under
-            `nnx.jit`, and False for an evaluation. With None, `spmd` decides by what
-            `fn` updates and returns, and warns of changes that are lost. For example,
-            if `fn` calls `optimizer.update` and returns only the loss, your model and
-            your optimizer are updated.
+            objects, as under `nnx.jit`. Pass False to discard them, as for an
+            evaluation that overwrites its copy of the model.
           batch_argnames: Names of parameters of `fn` for which you pass one batch to be
             divided among the workers. Its shape is `[examples, ...]`, without worker
             axes. The batch is cut into equal, consecutive parts, and each worker's `fn`
@@ -397,11 +398,9 @@ class Workers:
           ValueError: From the returned function, if a worker's own data decides whether
             it communicates, if a batch cannot be divided evenly among the workers, or
             if `fn` compiles to different programs in different processes.
-          ValueError: If you pass `in_place=True`, and one nnx variable occurs twice in
-            the arguments.
-          ValueError: If you pass `in_place=True` with two or more workers, and `fn`
-            uses a worker's own data to change an argument in `shared_argnames`. That
-            argument could then differ between the workers.
+          ValueError: If there are two or more workers, and `fn` uses a worker's own
+            data to change an nnx object in `shared_argnames`. That object could then
+            differ between the workers.
           TimeoutError: If the returned function is about to compile a program, and
             another process does not reach the same call within the timeout of
             `dj.initialize`. If a process misses this timeout in a call that needs no
@@ -419,10 +418,10 @@ class Workers:
         """
         if not callable(fn):
             raise TypeError(f"fn must be a function of one worker's trees, got {fn!r}.")
-        if not (in_place is None or isinstance(in_place, bool)):
+        if not isinstance(in_place, bool):
             raise TypeError(
-                f"in_place must be True, False, or None, got {in_place!r}: pass True "
-                "to keep all changes of nnx arguments."
+                f"in_place must be True or False, got {in_place!r}: leave it out to "
+                "keep all changes of nnx arguments."
             )
         arguments = Arguments.of(
             fn,

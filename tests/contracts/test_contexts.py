@@ -187,7 +187,7 @@ def test_init_splits_the_state_like_the_parameters(subject, kind, is_abstract):
 @pytest.mark.parametrize(
     "place", ["one device", "its host", "its mesh", "host of a mesh"]
 )
-def test_our_zeros_are_beside_the_parameters_and_can_leave_one_device(subject, place):
+def test_our_zeros_are_beside_the_parameters(subject, place):
     sharding = jax.sharding.make_single_device_sharding(jax.devices()[1])
     if place == "its mesh":
         sharding = jax.NamedSharding(mesh_of({"model": 1}), P())
@@ -200,7 +200,7 @@ def test_our_zeros_are_beside_the_parameters_and_can_leave_one_device(subject, p
     for x in jax.tree.leaves(state, is_like_optax):
         if getattr(x, "shape", ()) == (6, 40) and not np.asarray(x).any():
             assert x.sharding == sharding
-            assert x.committed == (place != "one device")
+            assert x.committed
         if getattr(x, "shape", ())[-2:] == (6, 40):
             assert x.devices() == sharding.device_set
 

@@ -66,7 +66,7 @@ def stacked(x):
 def check(workers):
     """Checks every kind of leaf with every function, named by kind in errors."""
     for name, x in of_one_worker().items():
-        copies = workers.replicate(x)
+        copies = workers.replicate(x, equal_keys=True)
         assert copies.shape == (N, *np.shape(x)), name
         assert copies.dtype == jnp.asarray(x).dtype, name
         assert_same(name, workers.gather(copies), np.stack([plain(x)] * N))

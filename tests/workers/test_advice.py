@@ -93,7 +93,7 @@ def test_test_data_with_batch_statistics():
     tx = dj.d_psgd(optax.adam(1e-3), RING)
     optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
     model, optimizer = workers.replicate((model, optimizer))
-    step = workers.spmd(update, in_place=True)
+    step = workers.spmd(update)
     loader = digits.by_label(workers)
     for _ in range(300):
         step(model, optimizer, next(loader))

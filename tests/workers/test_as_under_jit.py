@@ -25,7 +25,7 @@ def test_cached_partial():
     workers, model = dj.Workers(2), nnx.Linear(2, 1, rngs=nnx.Rngs(0))
     optimizer = nnx.Optimizer(model, dj.all_reduce_sgd(0.5), wrt=nnx.Param)
     model, optimizer = workers.replicate((model, optimizer))
-    mapped = workers.spmd(train_step, in_place=True)
+    mapped = workers.spmd(train_step)
     step = nnx.cached_partial(mapped, model, optimizer, graph=True)
     for _ in range(2):
         step(np.ones((2, 3, 2), "float32"))
@@ -69,6 +69,46 @@ def test_a_state_that_is_made_under_a_mesh_is_with_its_parameters(name):
         state = ALGORITHMS[name].make(0.1).init(params)
     copies = [x for x in jax.tree.leaves(state) if x.shape == params.shape]
     assert set().union(*(x.devices() for x in copies)) == {own}
+
+
+@pytest.mark.parametrize("name", ["d2", "dsgt", "detag", "qg_dsgdm", "worker_adamw"])
+def test_a_state_is_committed_to_the_device_of_its_parameters(name):
+    own = jax.devices()[1]
+    state = ALGORITHMS[name].make(0.1).init(jax.device_put(np.ones((6, 4), "f4"), own))
+    copies = [x for x in jax.tree.leaves(state) if x.shape[-2:] == (6, 4)]
+    assert copies
+    assert all(x.committed and x.devices() == {own} for x in copies)
+
+
+def test_a_state_stays_with_its_parameters_if_gradients_come_from_the_host():
+    own, tx, grads = jax.devices()[1], dj.amsgrad(0.1), np.ones(3, "float32")
+    params = jax.device_put(grads, own)
+    _, state = jax.jit(tx.update)(grads, tx.init(params), params)
+    assert set().union(*(x.devices() for x in jax.tree.leaves(state))) == {own}
+
+
+REF_LAYOUTS = {
+    "one device": {"devices": jax.devices()[:1]},
+    "folded": {"devices": jax.devices()[:2]},
+    "one each": {},
+    "inner": {"inner": {"fsdp": 2}},
+    "explicit": {"explicit": True},
+}
+
+
+@pytest.mark.parametrize("layout", REF_LAYOUTS)
+def test_a_step_changes_a_ref_among_its_arguments(layout):
+    def add(totals, x):
+        totals["sum"][...] += x
+        return totals["sum"][0]
+
+    workers = dj.Workers(4, **REF_LAYOUTS[layout])
+    x = np.arange(12, dtype="float32").reshape(4, 3)
+    step, total = workers.spmd(add), jax.new_ref(workers.shard(x))
+    for _ in range(2):
+        first = step({"sum": total}, x)
+    np.testing.assert_array_equal(first, 3 * x[:, 0])
+    np.testing.assert_array_equal(jax.freeze(total), 3 * x)
 
 
 class Transformer(nnx.Module):

@@ -1,6 +1,8 @@
 """`Workers.replicate`: how copies are placed, and what they must not hold."""
 
+import contextlib
 import functools
+import logging
 import subprocess
 import sys
 
@@ -9,7 +11,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from flax import nnx
 from jax import lax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
@@ -22,36 +23,28 @@ from tests.support.registry import ALGORITHMS
 COMMON = [name for name, a in ALGORITHMS.items() if not a.variant]
 
 
-def test_a_model_apart_from_its_optimizer_is_reported(warnings):
-    model = linear_layer(2, 2)
-    optimizer = nnx.ModelAndOptimizer(model, optax.sgd(0.1))
-    dj.Workers(2).replicate(optimizer)
-    dj.Workers(2).replicate((nnx.clone(model), optimizer))
-    assert not warnings.messages
-    dj.Workers(2).replicate({"model": model, "optimizer": optimizer})
-    (message,) = warnings.messages
-    assert "model at ['model'] and that of the optimizer at ['optimizer']" in message
+@pytest.fixture
+def news(caplog):
+    caplog.set_level(logging.INFO, "decentral_jax.workers")
+    return caplog
 
 
 @pytest.mark.slow
-def test_states_that_belong_together_are_reported(warnings):
+def test_states_that_belong_together_are_refused():
     """As in `save(unreplicate(state))` and `replicate(restored)`."""
     workers = dj.Workers(4)
     tx, params = dj.dsgt(0.1, dj.topology.ring(4)), jnp.ones(3)
     state = workers.replicate(tx.init(params))
-    assert not warnings.messages
     step = workers.spmd(lambda s, p: tx.update(p, s, p)[1])
     state = step(state, workers.replicate(params))
-    workers.replicate(jax.tree.map(lambda x: x[0], state))
-    (message,) = warnings.messages
-    assert "TrackGradientsState" in message
-    assert "dj.checkpoints.Checkpoints" in message
+    with pytest.raises(ValueError, match=r"TrackGradientsState.*dj.checkpoints.Check"):
+        workers.replicate(jax.tree.map(lambda x: x[0], state))
 
 
 @pytest.mark.slow
 @pytest.mark.sample(16)
 @pytest.mark.parametrize("name", COMMON)
-def test_training_from_copies_ends_elsewhere_only_if_reported(name, warnings):
+def test_training_from_copies_ends_elsewhere_only_if_refused(name):
     algorithm = ALGORITHMS[name]
     tx, sizes = algorithm.make(0.02), tuple(named(algorithm.shape).values())
     targets = np.random.default_rng(0).normal(size=(*sizes, 32)).astype("f4")
@@ -72,8 +65,9 @@ def test_training_from_copies_ends_elsewhere_only_if_reported(name, warnings):
     mean, moved = (
         np.mean(run(x, targets)[0], tuple(range(len(sizes)))) for x in (begun, copies)
     )
-    dj.Workers(algorithm.shape).replicate(one)
-    assert ("belong together" in warnings.text) == (np.mean((mean - moved) ** 2) > 0.1)
+    refusal = pytest.raises(ValueError, match="belong together")
+    with refusal if np.mean((mean - moved) ** 2) > 0.1 else contextlib.nullcontext():
+        dj.Workers(algorithm.shape).replicate(one)
 
 
 def test_arrays_stay_split():
@@ -110,23 +104,23 @@ def split_over(sizes, *spec):
         ({"data": 2, "fsdp": 4}, ["data", "fsdp"], {"fsdp": 4}, 512),
     ],
 )
-def test_a_split_that_is_lost_is_reported(sizes, spec, inner, after, warnings):
+def test_a_split_that_is_lost_is_reported(sizes, spec, inner, after, news):
     workers, x = dj.Workers(2, inner=inner), split_over(sizes, *spec)
     copies = workers.replicate({"bias": jnp.ones(8), "kernel": x})
     assert copies["kernel"].addressable_shards[0].data.nbytes == after
-    (message,) = warnings.messages
-    assert f"['kernel'] is lost, so that a device holds {after} bytes" in message
+    (message,) = news.messages
+    assert f"['kernel'] is not kept, so that a device holds {after} bytes" in message
     assert "instead of 256:" in message
 
 
-def test_shard_reports_a_lost_split_within_a_worker(warnings):
+def test_shard_reports_a_lost_split_within_a_worker(news):
     dj.Workers(8, jax.devices()[:2]).shard(split_over({"data": 8}, "data"))
-    assert not warnings.messages
+    assert not news.messages
     dj.Workers(8).shard(split_over({"data": 8}, None, "data"))
-    assert "holds 256 bytes of a worker's arrays instead of 32:" in warnings.text
+    assert "holds 256 bytes of a worker's arrays instead of 32:" in news.text
 
 
-def test_a_split_that_is_kept_or_chosen_is_not_reported(warnings):
+def test_a_split_that_is_kept_or_chosen_is_not_reported(news):
     workers, x = dj.Workers(2, inner={"fsdp": 4}), split_over({"data": 8}, "data")
     copies = (
         workers.replicate(split_over({"data": 2, "fsdp": 4}, "fsdp")),
@@ -136,7 +130,7 @@ def test_a_split_that_is_kept_or_chosen_is_not_reported(warnings):
     )
     sizes = [x.addressable_shards[0].data.nbytes for x in copies]
     assert sizes == [512, 512, 2048, 2048]
-    assert not warnings.messages
+    assert not news.messages
 
 
 def test_specs_may_have_the_form_of_a_module():

@@ -102,9 +102,7 @@ def test_a_program_for_explicit_axes_trains_evaluates_and_resumes(
         workers, model = dj.Workers(mesh, explicit=True), Model()
         tx = dj.all_reduce_sgd(optax.adam(0.1))
         state = workers.replicate((model, nnx.Optimizer(model, tx, wrt=nnx.Param)))
-        run = workers.spmd(
-            step, batch_argnames="tokens", in_place=True, specialize=specialize
-        )
+        run = workers.spmd(step, batch_argnames="tokens", specialize=specialize)
         losses = [run(*state, tokens).mean() for _ in range(2)]
         with Checkpoints(tmp_path, workers) as checkpoints:
             checkpoints.save(2, state)

@@ -1,4 +1,4 @@
-"""`spmd(in_place=...)` with several workers, and the rule without the argument."""
+"""`spmd` keeps the changes of nnx objects, with several workers."""
 
 import functools
 import inspect
@@ -13,7 +13,6 @@ import pytest
 from flax import errors, nnx
 
 import decentral_jax as dj
-from decentral_jax._core.checks import warn_once
 from tests.support.layers import linear_layer
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -83,7 +82,7 @@ def test_all_changes_stay_in_every_layout(layout, specialize):
 
     workers = LAYOUTS[layout]()
     options = {"shared_argnames": "rngs", "specialize": specialize}
-    step = workers.spmd(step, (0, 1), in_place=True, **options)
+    step = workers.spmd(step, (0, 1), **options)
     (model, optimizer), rngs, alone = pair(workers), *(nnx.Rngs(noise=1) for _ in "12")
     for _ in range(3):
         returned, noise = step(model, optimizer, rngs, X)
@@ -94,8 +93,7 @@ def test_all_changes_stay_in_every_layout(layout, specialize):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("in_place", [None, True])
-def test_what_a_step_logs_does_not_decide_whether_it_trains(workers, in_place, caplog):
+def test_what_a_step_logs_does_not_decide_whether_it_trains(workers, caplog):
     def step(model, optimizer, x):
         grads, params = update(model, optimizer, x), nnx.state(model, nnx.Param)
         return {
@@ -109,7 +107,7 @@ def test_what_a_step_logs_does_not_decide_whether_it_trains(workers, in_place, c
             "distance": dj.consensus_distance(params),
         }
 
-    step, objects = workers.spmd(step, in_place=in_place), pair(workers)
+    step, objects = workers.spmd(step), pair(workers)
     for _ in range(3):
         step(*objects, X)
     assert_close(objects, after_steps("one device", 3))
@@ -124,28 +122,10 @@ def test_false_keeps_no_change_and_says_nothing(workers, caplog):
     assert not caplog.messages
 
 
-@pytest.mark.quick
-@pytest.mark.parametrize(
-    ("change", "kind"),
-    [
-        (lambda model: model.bias.set_value(jnp.ones(3)), "Param"),
-        (lambda model: setattr(model, "seen", model.seen + 1), "Linear"),
-        (lambda model: setattr(model, "bias", nnx.Param(jnp.ones(3))), "Linear"),
-        (lambda model: setattr(model, "use_bias", False), "Linear"),
-        (lambda model: model.bias.set_metadata(tag="new"), "Param"),
-    ],
-    ids=["value", "array", "variable", "setting", "metadata"],
-)
-def test_each_lost_change_gets_a_warning(workers, change, kind, caplog):
-    workers.spmd(change)(pair(workers)[0])
-    (message,) = caplog.messages
-    assert message.startswith(f"model has changed in place, at its {kind},")
-
-
 def test_new_metadata_stays(workers):
     """The comparison with `nnx.jit` cannot show this, because it drops the change."""
     model, _ = pair(workers)
-    workers.spmd(lambda model: model.bias.set_metadata(tag="new"), in_place=True)(model)
+    workers.spmd(lambda model: model.bias.set_metadata(tag="new"))(model)
     assert model.bias.get_metadata("tag") == "new"
 
 
@@ -179,18 +159,25 @@ def test_only_donated_arguments_come_back_unchanged(workers):
 
     model, teacher = workers.replicate((linear(), linear()))
     kept = teacher.kernel.get_raw_value()
-    workers.spmd(step, donate_argnums=0, in_place=True)(model, teacher)
+    workers.spmd(step, donate_argnums=0)(model, teacher)
     assert teacher.kernel.get_raw_value() is kept
     assert_close(model, teacher)
 
 
-@pytest.mark.parametrize("in_place", [None, True])
-def test_programs_compiled_ahead_of_time_write_their_changes(workers, in_place):
+@pytest.mark.parametrize("part", [lambda x: x, nnx.state], ids=["module", "state"])
+def test_a_pure_function_reuses_the_memory_of_what_it_replaces(workers, part):
+    step = workers.spmd(lambda tree: optax.tree.scale(2, tree), donate_argnums=0)
+    old = part(workers.replicate(linear()))
+    assert len(jax.tree.leaves(step.lower(old).out_info)) == 2
+    assert_close(step(old), optax.tree.scale(2, part(workers.replicate(linear()))))
+
+
+def test_programs_compiled_ahead_of_time_write_their_changes(workers):
     def step(model, scale, optimizer, x):
         update(model, optimizer, scale * x)
         return x.sum(), model
 
-    step = workers.spmd(step, in_place=in_place, static_argnames="scale")
+    step = workers.spmd(step, static_argnames="scale")
     model, optimizer = pair(workers)
     total, shapes = step.eval_shape(model, 1, optimizer, X)
     assert (total.shape, shapes.bias.shape) == ((N,), (N, 3))
@@ -202,52 +189,10 @@ def test_programs_compiled_ahead_of_time_write_their_changes(workers, in_place):
 
 
 def test_no_tracer_escapes_through_an_attribute(workers):
-    step = workers.spmd(lambda model, x: setattr(model, "seen", x), in_place=True)
+    step = workers.spmd(lambda model, x: setattr(model, "seen", x))
     model, _ = pair(workers)
     with pytest.raises(errors.TraceContextError):
         jax.jit(lambda x: step(model, x))(jnp.ones(N))
-
-
-def tied_later(workers):
-    model = workers.replicate(nnx.Sequential(linear(), linear()))
-    model.layers[1].kernel = model.layers[0].kernel
-    return model
-
-
-def test_weights_that_are_tied_after_replicate_are_noticed(workers, caplog):
-    with pytest.raises(ValueError, match=r"^one Param is both \['model'\].layers"):
-        workers.spmd(lambda model: 0.0, in_place=True)(tied_later(workers))
-    workers.spmd(lambda net: net)(tied_later(workers))
-    assert caplog.messages[0].startswith("one Param is both ['net'].layers")
-
-
-@pytest.mark.slow
-def test_variables_that_two_modules_share_are_copied_and_reported(workers, caplog):
-    encoder, rngs = linear(), nnx.Rngs(0)
-    actor, critic = (nnx.Sequential(encoder, linear()) for _ in range(2))
-    ema, noisy = nnx.EMA(actor, 0.5), linear()
-    noisy.rngs = rngs
-    for objects in (
-        (actor, critic),
-        (actor, encoder),
-        (actor, nnx.view(actor)),
-        (ema.apply_to(actor), ema),
-        (noisy, rngs),
-    ):
-        warn_once.cache_clear()
-        caplog.clear()
-        copies = workers.replicate(objects)
-        assert re.search(r"both \[0\].* and \[1\].*become two", caplog.messages[0])
-        found = workers.spmd(lambda first, second, x: first(x), in_place=True)(
-            *copies, X
-        )
-        np.testing.assert_allclose(found, objects[0](X), atol=1e-6)
-
-
-def test_tied_weights_are_refused_beside_a_shared_layer(workers):
-    layer = linear()
-    with pytest.raises(ValueError, match=r"both \[1\].* and \[1\].*become two"):
-        workers.replicate((layer, nnx.Sequential(layer, layer)))
 
 
 def test_one_model_has_the_mean_of_what_another_optimizer_trains(workers):

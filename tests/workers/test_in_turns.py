@@ -102,7 +102,10 @@ def test_only_active_workers_compute(layout):
         jax.debug.callback(lambda x: seen.append(float(x)), x)
         return 2 * x, x > 0
 
-    run = LAYOUTS[layout](lambda x: dj.in_turns(double, active=x % 3 == 1)(x), HUBS)
+    def step(x):
+        return dj.in_turns(double, active=x % 3 == 1, otherwise=None)(x)
+
+    run = LAYOUTS[layout](step, HUBS)
     doubled, flags = jax.device_get(run(VALUES))
     jax.effects_barrier()
     assert doubled.tolist() == [0, 2, 0, 0, 8, 0, 0, 14]
@@ -112,7 +115,7 @@ def test_only_active_workers_compute(layout):
 
 def test_each_vmap_may_map_other_arguments():
     def product(x, y, active):
-        return dj.in_turns(jnp.multiply, active=active)(x, y)
+        return dj.in_turns(jnp.multiply, active=active, otherwise=None)(x, y)
 
     table = jax.vmap(jax.vmap(product, (None, 1, 0)), (0, None, None))
     found = table(VALUES[:3], VALUES[None], VALUES > 2)
@@ -235,6 +238,34 @@ def test_an_idle_worker_returns_what_the_program_says(layout):
     assert doubled.tolist() == [0] * 6 + [12, 14]
     assert state["mean"].tolist() == [0, -1, -2, -3, -4, -5, 7, 8]
     assert state["count"].tolist() == [4] * 6 + [5, 5]
+
+
+def loss_and(aux):
+    return lambda params: (sum(x.sum() for x in params), aux)
+
+
+PAIR = jnp.ones(3), jnp.ones((3, 2))
+
+
+@pytest.mark.parametrize(
+    "fn",
+    [
+        jax.grad(loss_and({"mean": jnp.ones(3)}), has_aux=True),
+        jax.grad(loss_and(1), has_aux=True),
+        jax.value_and_grad(loss_and({"mean": jnp.ones(3)}), has_aux=True),
+        loss_and({"mean": jnp.ones(3)}),
+    ],
+    ids=["gradient", "counter", "value and gradient", "forward"],
+)
+def test_results_that_may_be_a_state_need_otherwise(fn):
+    with pytest.raises(ValueError, match=r"^otherwise is required"):
+        dj.in_turns(fn, active=False)(PAIR)
+
+
+@pytest.mark.parametrize("transform", [jax.grad, jax.value_and_grad, lambda fn: fn])
+def test_an_idle_workers_loss_and_gradient_are_zeros(transform):
+    fn = transform(lambda params: loss_and(None)(params)[0])
+    assert not any(map(np.any, jax.tree.leaves(dj.in_turns(fn, active=False)(PAIR))))
 
 
 @pytest.mark.parametrize("otherwise", [1.0, (None, None, None), {"a": 1.0}])

@@ -118,77 +118,10 @@ def test_an_nnx_optimizer_is_split_by_a_function():
     tx = dj.sharded(dj.d_psgd(optax.sgd(0.1, momentum=0.9), RING), specs)
     model = workers.replicate(model, specs=specs)
     optimizer = workers.spmd(lambda x: nnx.Optimizer(x, tx, wrt=nnx.Param))(model)
-    workers.spmd(step, in_place=True)(model, optimizer)
+    workers.spmd(step)(model, optimizer)
     kernel = model.kernel[...]
     assert kernel.addressable_shards[0].data.shape == (1, 2, 2)
     close(kernel, [before - 0.1] * 4)
-
-
-def clipped(optimizer):
-    return optax.chain(optax.clip_by_global_norm(1.0), optimizer)
-
-
-def unless_finite(optimizer):
-    """Skips a step in which any gradient is not finite."""
-    steps = optax.MultiSteps(optimizer, 1, should_skip_update_fn=optax.skip_not_finite)
-    return steps.gradient_transformation()
-
-
-SGD = optax.sgd(0.1)
-JOINT = {
-    "before": clipped(dj.d_psgd(0.1, RING)),
-    "gossip": dj.d_psgd(clipped(SGD), RING),
-    "gossip last": dj.d_psgd(clipped(SGD), RING, order="adapt_then_combine"),
-    "means": dj.all_reduce_sgd(clipped(SGD)),
-    "outer": dj.diloco(SGD, period=1, outer=clipped(SGD)),
-    "normalized": dj.d_psgd(optax.chain(optax.normalize_by_update_norm(), SGD), RING),
-    "dowg": dj.all_reduce_sgd(optax.contrib.dowg()),
-    "skipped": unless_finite(dj.d_psgd(0.1, RING)),
-}
-APART = {
-    "adamw": dj.d_psgd(optax.adamw(0.1), RING),
-    "lamb": dj.d_psgd(optax.lamb(0.1), RING),
-    "adafactor": dj.all_reduce_sgd(optax.adafactor(0.1)),
-    "sign": dj.ef_sgd(0.1, dj.compression.sign()),
-}
-
-
-@pytest.mark.parametrize("name", [*JOINT, *APART])
-def test_one_norm_of_several_arrays_is_refused(name, standard_promotion):
-    """Each device would get another one, and copies of one array would come apart."""
-    workers = dj.Workers(4, inner={"fsdp": 2})
-    tx = dj.sharded((JOINT | APART)[name], SPECS)
-    params = workers.replicate(INITIAL, specs=SPECS)
-    step = workers.spmd(lambda x: tx.update(x, tx.init(x), x)[0])
-    if name in APART:
-        assert step.eval_shape(params).keys() == INITIAL.keys()
-        return
-    with pytest.raises(
-        ValueError, match=r"optimizer must not .*(clip_by_global_norm|MultiSteps)"
-    ):
-        step.eval_shape(params)
-
-
-@pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("count", [2, 20])
-@pytest.mark.parametrize("name", [n for n, a in ALGORITHMS.items() if a.shape == 8])
-def test_clipping_is_refused_after_any_algorithm(name, count):
-    """Also if the algorithm scales the arrays by one norm, or packs or stacks them."""
-    params = [jax.ShapeDtypeStruct((24, 8), "f4")] * count
-
-    def trace(last):
-        tx = dj.sharded(optax.chain(ALGORITHMS[name].make(0.1), last), P("fsdp"))
-        dj.communication_cost(
-            lambda x: tx.update(x, tx.init(x), x),
-            params,
-            axis_sizes={"workers": 8},
-            inner={"fsdp": 2},
-        )
-
-    trace(optax.scale_by_trust_ratio())  # It has only norms of single arrays.
-    with pytest.raises(ValueError, match="one norm of several arrays"):
-        trace(optax.clip_by_global_norm(1.0))
 
 
 @pytest.mark.slow
@@ -237,8 +170,8 @@ def test_a_worker_refuses_a_non_finite_gradient_on_all_of_its_devices():
             close(np.asarray(shard.data)[0], expected)
     for shard in refused.addressable_shards:
         assert int(shard.data[0]) == (shard.index[0].start == 2)
-    with pytest.raises(ValueError, match=r"use dj\.zero_nonfinite_updates\(\)"):
-        update(dj.d_psgd(optax.apply_if_finite(optax.sgd(0.1), 5), RING), bad=2)
+    guarded = dj.all_reduce_sgd(optax.apply_if_finite(optax.sgd(0.1), 5))
+    assert not any(map(np.any, jax.device_get(update(guarded, bad=2)[0]).values()))
 
 
 @pytest.mark.slow

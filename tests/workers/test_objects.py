@@ -89,7 +89,7 @@ def assert_same(found, expected):
 @pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_each_change_between_calls_is_seen(workers, change):
-    step, model = workers.spmd(lambda model: model), Model()
+    step, model = workers.spmd(lambda model: model, in_place=False), Model()
     for _ in range(3):
         before = step(model)
     CHANGES[change](model)

@@ -1,4 +1,4 @@
-"""What a step changes in nnx objects stays changed, if it trains."""
+"""What a step changes in nnx objects stays changed."""
 
 import jax
 import jax.numpy as jnp
@@ -66,7 +66,7 @@ def arrays(tree):
 @pytest.fixture(scope="module")
 def expected(state):
     """The states and losses of three steps that return all objects."""
-    step = workers_on(1).spmd(both)
+    step = workers_on(1).spmd(both, in_place=False)
     objects, losses = nnx.clone(state), []
     for _ in range(3):
         objects, loss = step(*objects, BATCH)
@@ -88,7 +88,7 @@ def expected(state):
     ],
 )
 def test_updates_in_place_stay(state, expected, step, num_devices, options):
-    """As with `nnx.jit`, if a step does not return all that it updates."""
+    """As with `nnx.jit`, whatever a step returns."""
     workers = workers_on(num_devices)
     step, objects = workers.spmd(step, **options), workers.shard(state)
     for loss in expected[1]:
@@ -158,37 +158,10 @@ def both(model, optimizer, batch):
     return (model, optimizer), loss
 
 
-def states(model, optimizer, batch):
-    update(model, optimizer, batch)
-    return nnx.state((model, optimizer))
-
-
-def only_the_optimizer_state(model, optimizer, batch):
-    update(model, optimizer, batch)
-    return nnx.state(model), optimizer.opt_state
-
-
-def half_precision(model, optimizer, batch):
-    update(model, optimizer, batch)
-    return jax.tree.map(lambda x: x.astype(jnp.float16), nnx.state((model, optimizer)))
-
-
-def if_finite(model, optimizer, batch):
-    before = nnx.state((model, optimizer))
-    loss = dj.average(update(model, optimizer, batch))
-    after = nnx.state((model, optimizer))
-    return jax.tree.map(lambda *x: jnp.where(jnp.isfinite(loss), *x), after, before)
-
-
 def evaluation(model, optimizer, batch):
     params = nnx.state(model, nnx.Param)
     nnx.update(model, dj.eval_params(optimizer.opt_state, params))
     return model(batch)
-
-
-def first_step_again(model, optimizer, batch):
-    optimizer.step[...] = jnp.zeros((), jnp.uint32)
-    return batch
 
 
 def copy_of_the_optimizer(model, optimizer, batch):
@@ -196,30 +169,20 @@ def copy_of_the_optimizer(model, optimizer, batch):
     return update(model, optimizer, batch)
 
 
-def unused_copy(model, optimizer, batch):
-    return both(*nnx.clone((model, optimizer)), batch)
+KEEPING = {
+    "workers.model": lambda w, model, optimizer: w.model(optimizer, model),
+    "evaluation": lambda w, *x: w.spmd(evaluation, in_place=False)(*x, BATCH),
+    "clones": lambda w, *x: w.spmd(copy_of_the_optimizer)(*x, BATCH),
+}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "step",
-    [
-        both,
-        states,
-        only_the_optimizer_state,
-        half_precision,
-        if_finite,
-        evaluation,
-        first_step_again,
-        copy_of_the_optimizer,
-        unused_copy,
-    ],
-)
-def test_other_functions_leave_their_arguments(state, step):
-    """Such as evaluations, which overwrite the model of each worker by the mean."""
-    objects = nnx.clone(state)
-    workers_on(2).spmd(step)(*objects, BATCH)
-    for x, y in zip(arrays(objects), arrays(state), strict=True):
+@pytest.mark.parametrize("name", KEEPING)
+def test_evaluations_leave_each_worker_its_own_model(state, name):
+    model, optimizer = nnx.clone(state)
+    model.bias.set_value(jnp.arange(N, dtype="float32")[:, None])
+    before = arrays((model, optimizer))
+    KEEPING[name](workers_on(2), model, optimizer)
+    for x, y in zip(arrays((model, optimizer)), before, strict=True):
         np.testing.assert_array_equal(x, y)
 
 
@@ -227,68 +190,28 @@ def pure(*objects):
     return nnx.as_pure(nnx.state(objects))
 
 
-# Ways to return the new state as plain arrays, given the objects and their old state.
-PLAIN = {
-    "pure state": lambda m, o, old: pure(m, o),
-    "pure dict": lambda m, o, old: nnx.to_pure_dict(nnx.state((m, o))),
-    "apart": lambda m, o, old: (m, nnx.as_pure(nnx.state(o))),
-    "cast": lambda m, o, old: optax.tree.cast(pure(m, o), jnp.float16),
-    "chosen": lambda m, o, old: optax.tree.where(m.bias[0] < 9, pure(m, o), old),
-    "leaves": lambda m, o, old: jax.tree.leaves((m, o)),
-    "without the step": lambda m, o, old: nnx.as_pure((nnx.state(m), o.opt_state)),
+RETURNING = {
+    "objects": lambda model, optimizer: (model, optimizer),
+    "states": lambda model, optimizer: nnx.state((model, optimizer)),
+    "plain arrays": pure,
+    "gradients": lambda model, optimizer: (
+        nnx.grad(loss_of)(model, BATCH[0]),
+        optimizer,
+    ),
 }
-# Results that look similar, but from which no program could continue.
-LOGS = {
-    "parameters": lambda m, o, old: (pure(m), o.step[...]),
-    "optimizer": lambda m, o, old: pure(o),
-    "old model": lambda m, o, old: (old[0], pure(o)),
-    "changes": lambda m, o, old: (optax.tree.sub(pure(m)[0], old[0]), pure(o)),
-    "one array less": lambda m, o, old: (m.kernel[...], pure(o)),
-}
-STATEFUL, STATELESS = optax.adam(0.1), optax.sgd(0.1)
 
 
-def is_written_back(returning, inner, donated=(), wrap=lambda fn: fn):
+@pytest.mark.parametrize("name", RETURNING)
+def test_a_step_trains_whatever_it_returns(state, expected, name):
     def step(model, optimizer, batch):
-        old = pure(model, optimizer)
-        loss = wrap(update)(model, optimizer, batch)
-        return loss, returning(model, optimizer, old)
+        update(model, optimizer, batch)
+        return RETURNING[name](model, optimizer)
 
-    workers, model = workers_on(2), linear_layer(3, 1)
-    optimizer = nnx.Optimizer(model, dj.all_reduce_sgd(inner), wrt=nnx.Param)
-    copy, optimizer = workers.replicate((model, optimizer))
-    workers.spmd(step, donated)(copy, optimizer, BATCH)
-    has_moved = not np.array_equal(copy.kernel[0], model.kernel[...])
-    assert has_moved == bool(optimizer.step[0])
-    return has_moved
-
-
-@pytest.mark.sample(len(PLAIN))
-@pytest.mark.slow
-@pytest.mark.parametrize("wrap", [lambda fn: fn, nnx.jit], ids=["plain", "jitted"])
-@pytest.mark.parametrize("name", PLAIN)
-def test_a_state_of_plain_arrays_can_be_rejected(
-    name, wrap, caplog, standard_promotion
-):
-    """The caller takes it over only if the loss is finite, for example."""
-    assert not is_written_back(PLAIN[name], STATEFUL, wrap=wrap)
-    assert "returns all that it trains as arrays" in caplog.text
-
-
-@pytest.mark.parametrize("name", ["pure state", "pure dict"])
-def test_a_state_of_plain_sgd_can_be_rejected(name):
-    assert not is_written_back(PLAIN[name], STATELESS)
-
-
-@pytest.mark.parametrize("inner", [STATELESS, STATEFUL], ids=["sgd", "adam"])
-@pytest.mark.parametrize("name", LOGS)
-def test_logs_of_plain_arrays_leave_a_step_in_place(name, inner, standard_promotion):
-    assert is_written_back(LOGS[name], inner)
-
-
-@pytest.mark.slow
-def test_donated_objects_get_the_arrays_that_a_step_returns(standard_promotion):
-    assert is_written_back(PLAIN["pure state"], STATEFUL, donated=(0, 1))
+    step, objects = workers_on(1).spmd(step), nnx.clone(state)
+    for _ in range(3):
+        step(*objects, BATCH)
+    for x, y in zip(arrays(objects), expected[0], strict=True):
+        np.testing.assert_allclose(x, y, rtol=1e-5, atol=1e-7)
 
 
 @pytest.mark.slow
@@ -313,7 +236,7 @@ def with_metrics(model, optimizer, batch, metrics):
     ("change", "stays"),
     [
         (lambda *args: with_metrics(*args), True),
-        (lambda *args: (with_metrics(*args), args[-1]), False),
+        (lambda *args: (with_metrics(*args), args[-1]), True),
         (lambda *args: both(*args[:-1]), False),
         (lambda *args: args[-1].update(loss=1.0), True),
     ],
@@ -325,7 +248,7 @@ def test_metrics_stay(state, change, stays, standard_promotion):
 
     workers = workers_on(2)
     metrics = workers.replicate(nnx.MultiMetric(loss=nnx.metrics.Average("loss")))
-    step = workers.spmd(step)
+    step, state = workers.spmd(step), nnx.clone(state)
     for _ in range(2):
         step(*state, BATCH, metrics)
     np.testing.assert_array_equal(metrics.loss.count, [2 * stays] * N)
@@ -334,15 +257,15 @@ def test_metrics_stay(state, change, stays, standard_promotion):
     np.testing.assert_array_equal(metrics.loss.count, [stays] * N)
 
 
-@pytest.mark.slow
-def test_lost_statistics_are_reported(state, caplog):
-    def evaluate(norm, batch):
-        return norm(batch)
+def test_statistics_and_streams_stay_without_an_optimizer():
+    def estimate(norm, rngs, batch):
+        return norm(batch), rngs.normal(())
 
-    workers = workers_on(2)
-    norm = workers.replicate(nnx.BatchNorm(3, rngs=nnx.Rngs(0)))
-    workers.spmd(evaluate)(norm, BATCH)
-    assert [x.split(",")[0] for x in caplog.messages] == ["norm has changed in place"]
+    workers, norm = workers_on(2), nnx.BatchNorm(3, momentum=0.5, rngs=nnx.Rngs(0))
+    step, objects = workers.spmd(estimate), workers.replicate((norm, nnx.Rngs(0)))
+    samples = [step(*objects, 4 * BATCH)[1] for _ in range(2)]
+    np.testing.assert_array_equal(objects[0].mean[...], 3)
+    assert len(np.unique(samples)) == 2 * N
 
 
 def test_empty_parameters_are_accepted():

@@ -244,7 +244,7 @@ def test_models_of_named_tuples_and_of_other_axes(workers):
     one = workers.model(state)
     np.testing.assert_allclose(one.params["w"], 1 - 0.1 * X.mean(0), rtol=1e-6)
     np.testing.assert_allclose(one.average["w"], X.mean(0), rtol=1e-6)
-    assert (one.opt_state, one.key) == (None, key)
+    assert (one.opt_state, one.key) == (None, jax.random.fold_in(key, 0))
     params = workers.model(state.opt_state, state.params)
     np.testing.assert_array_equal(params["w"], one.params["w"])
     model = linear_layer(3, 2)

@@ -223,7 +223,8 @@ def history(step, function, objects, x):
         yield {k: contents(v) for k, v in (objects | {"logs": logs}).items()}, are_own
 
 
-def history_of_a_worker(step, **options):
+def history_of_a_worker(step):
+    options = {}
     workers = dj.Workers(1, jax.devices()[:1])
     objects = {name: workers.replicate(x) for name, x in initial_objects().items()}
     if step.shares_rngs:
@@ -248,40 +249,14 @@ def differences(found, expected):
     ],
 )
 @pytest.mark.sample(8, rotates=True)
-def test_random_step(seed, caplog):
+def test_random_step(seed):
     step = Step.draw(seed)
     jitted = nnx.jit(step.function(), donate_argnums=step.donated)
     objects = {name: copied(x) for name, x in initial_objects().items()}
     expected = [state for state, _ in history(step, jitted, objects, X)]
 
-    calls = history_of_a_worker(step, in_place=True)
-    for (found, are_own), state in zip(calls, expected, strict=True):
+    for (found, are_own), state in zip(
+        history_of_a_worker(step), expected, strict=True
+    ):
         assert not differences(found, state), step
         assert are_own, step
-    assert not lost(caplog)
-
-    # Without the argument, a step is equal, or a warning names each object that is not.
-    # As under `jax.jit`, a donated object that the caller does not get back is gone,
-    # and a shared one comes back with worker axes.
-    step = dataclasses.replace(step, donated=step.donated if keeps_all(step) else ())
-    step.shares_rngs &= "rngs" not in step.returned
-    for (found, _), state in zip(history_of_a_worker(step), expected, strict=True):
-        named = lost(caplog)
-        if step.is_nested and "model" in named:
-            named.add("first")
-        assert differences(found, state) <= named, step
-        if named:
-            break
-
-
-def lost(caplog):
-    """Returns the names of the arguments whose changes are lost, as warnings say."""
-    return {x.split()[0] for x in caplog.messages if "has changed in place" in x}
-
-
-def keeps_all(step):
-    """Returns whether the caller gets all objects back without `in_place`."""
-    trains = {"first", "second"} & set(step.actions) and not step.returned
-    keeps_structure = not {"mode", "sow", "replace", "remove"} & set(step.actions)
-    returns_all = len(step.returned) == len(initial_objects())
-    return (trains and keeps_structure and not step.shares_rngs) or returns_all

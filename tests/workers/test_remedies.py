@@ -178,14 +178,14 @@ def _():
     assert four().spmd(total)(np.ones((4, 2)))[0] == 2
 
 
-@refusal("pass True to keep all changes")
+@refusal("leave it out to keep all changes")
 def _():
     def reset(model):
         model.kernel[...] *= 0
 
-    yield lambda: four().spmd(reset, in_place="yes")
+    yield lambda: four().spmd(reset, in_place=None)
     model, _ = pair()
-    four().spmd(reset, in_place=True)(model)
+    four().spmd(reset)(model)
     assert not model.kernel[...].any()
 
 
@@ -193,6 +193,8 @@ def _():
 def _():
     yield lambda: dj.Workers(4, explicit="yes")
     assert dj.Workers(4, explicit=True).mesh.explicit_axes
+    yield lambda: four().replicate(1.0, equal_keys="yes")
+    assert four().replicate(1.0, equal_keys=True).shape == (4,)
     model, optimizer = pair()
     yield lambda: four().model(optimizer, model, split="no")
     assert len(four().model(optimizer, model, split=False).kernel.devices()) == 1
@@ -228,7 +230,7 @@ def _():
         metric.update(values=dj.average(x) if mean else x)
 
     x, metric = jnp.arange(4.0), nnx.metrics.Average()
-    spmd = functools.partial(four().spmd, count, in_place=True, static_argnames="mean")
+    spmd = functools.partial(four().spmd, count, static_argnames="mean")
     yield lambda: spmd(shared_argnames="metric")(metric, x)
     yield lambda: spmd(shared_argnames="metric")(metric, x.astype(int))
     copies = four().replicate(metric)
@@ -238,36 +240,29 @@ def _():
     assert metric.compute() == 1.5
 
 
-class Noise(nnx.Module):
-    def __init__(self, rngs):
-        self.rngs = rngs
-
-
-@refusal("would become two")
+@refusal("pass workers.replicate of it for the own ones")
 def _():
-    actor = nnx.Sequential(linear(), linear())
-    critic = nnx.Sequential(actor.layers[0], linear())
-    yield lambda: four().replicate(nnx.List([actor, critic]))
-    graphdef, state = nnx.split((actor, critic))
+    step = four().spmd(lambda own, base: base.bias[...], shared_argnames="base")
+    base = linear()
+    yield lambda: step(base, base)
+    assert step(four().replicate(base), base).shape == (4, 2)
 
-    def step(state):
-        actor, critic = nnx.merge(graphdef, state)
-        actor.layers[0].bias[...] += 1
-        return critic.layers[0].bias[0]
 
-    step, state = four().spmd(step, in_place=True), four().replicate(state)
-    assert [step(state)[0] for _ in range(2)] == [1, 2]
-    four().replicate(nnx.List([actor, nnx.clone(critic)]))
+@refusal("or start anew with tx.init(params)")
+def _():
+    tx, params = dj.dsgt(0.1, dj.topology.ring(4)), jnp.ones(3)
+    used = four().spmd(lambda x: tx.update(x, tx.init(x), x)[1])(jnp.ones((4, 3)))
+    yield lambda: four().replicate(jax.tree.map(lambda x: x[0], used))
+    four().replicate(tx.init(params))
 
-    rngs = nnx.Rngs(0)
-    yield lambda: four().replicate(nnx.List([Noise(rngs), Noise(rngs)]))
-    four().replicate(nnx.List([Noise(rngs.fork()), Noise(rngs.fork())]))
 
-    model, ema = four().replicate((actor, nnx.EMA(actor, 0.5)))
-    step = four().spmd(lambda ema, averaged: averaged(jnp.ones(2)), in_place=True)
-    yield lambda: step(ema, ema.apply_to(model))
-    step = four().spmd(lambda e, m: e.apply_to(m)(jnp.ones(2)), in_place=True)
-    np.testing.assert_allclose(step(ema, model)[0], actor(jnp.ones(2)), rtol=1e-6)
+@refusal("otherwise is required")
+def _():
+    gradient = jax.grad(lambda x: (x**2, {"mean": x}), has_aux=True)
+    yield lambda: dj.in_turns(gradient, active=False)(1.0)
+    keeping = dj.in_turns(gradient, active=False, otherwise=(None, {"mean": 3.0}))
+    assert keeping(1.0) == (0, {"mean": 3})
+    assert dj.in_turns(gradient, active=False, otherwise=None)(1.0) == (0, {"mean": 0})
 
 
 @refusal("must have the leading axes")

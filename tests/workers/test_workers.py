@@ -4,12 +4,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from flax import nnx
 from jax.sharding import NamedSharding, PartitionSpec
 
 import decentral_jax as dj
 from tests.support import kinds_of_leaves
-from tests.support.layers import linear_layer
 from tests.support.workers import workers_on
 
 
@@ -58,7 +56,7 @@ def test_explicit_devices():
 def test_replicate_copies_to_all_workers(num_devices):
     workers = workers_on(num_devices)
     tree = one_workers_tree()
-    stacked = workers.replicate(tree)
+    stacked = workers.replicate(tree, equal_keys=True)
     assert jax.tree.structure(stacked) == jax.tree.structure(tree)
     assert stacked["key"].dtype == tree["key"].dtype
     assert (stacked["count"].dtype, stacked["half"].dtype) == (jnp.int32, jnp.bfloat16)
@@ -212,29 +210,3 @@ def test_replicated_python_numbers_have_a_type_of_their_own(num_devices):
     for _ in range(3):
         state = step(state)
     assert step._cache_size() == 1
-
-
-class Tied(nnx.Module):
-    def __init__(self, rngs):
-        self.encode = nnx.Linear(2, 2, rngs=rngs)
-        self.decode = self.encode
-
-
-class Noise(nnx.Module):
-    def __init__(self, rngs):
-        self.rngs = rngs
-
-
-@pytest.mark.parametrize("kind", ["weights", "random numbers"])
-def test_modules_that_share_variables_are_refused(kind):
-    """Each worker would hold two variables, and train them apart."""
-    rngs = nnx.Rngs(0)
-    model = Tied(rngs) if kind == "weights" else nnx.List([Noise(rngs), Noise(rngs)])
-    with pytest.raises(ValueError, match=r"would become two.*nnx\.split.*fork"):
-        workers_on(1).replicate({"model": model})
-
-
-def test_two_copies_of_a_module_are_accepted():
-    """Such as the model and its moving average."""
-    model = linear_layer(2, 2)
-    workers_on(1).replicate((model, {"average": model}))
