@@ -53,7 +53,7 @@ class Actor:
     def report(self, model: Model | None = None) -> tuple[Report, int]:
         """Draws a batch, or computes the gradient of the next one if given a model.
 
-        Returns the report, and the number of batches drawn so far.
+        Returns the report, and the number of batches that have been used.
         """
         worker = self._worker
         try:
@@ -67,7 +67,7 @@ class Actor:
                 report = report._replace(value=jax.device_get(report.value))
         except Exception as error:
             report = Failed(self._index, _sendable(error))
-        return report, worker.drawn
+        return report, worker.used
 
 
 def _sendable(error: Exception) -> Exception:
@@ -83,8 +83,8 @@ class Actors:
     """Workers as Ray actors, with `options` of Ray such as `{"num_gpus": 1}`.
 
     If an actor's process dies, a new actor replaces it and skips the batches that were
-    already `drawn`. The batch that was lost with the process is drawn again, unless it
-    was the first one of that actor. The device of the `master` receives gradients.
+    already `drawn` and used. The batch that was lost with the process is drawn again.
+    The device of the `master` receives gradients.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class Actors:
             _start_ray(ray)
         self._master = master
         self._actors: dict[int, Any] = {}  # by the worker's number
-        self._drawn = list(drawn)  # batches that each worker has drawn
+        self._drawn = list(drawn)  # batches that each worker has used
         self._pending: dict[Any, int] = {}  # from a pending call to the worker's number
         try:
             # Ray would restart an actor at its first batch.

@@ -3,6 +3,7 @@
 import logging
 import queue
 import time
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -34,6 +35,9 @@ from decentral_jax.transforms._base._checked import states_in
 
 logger = logging.getLogger(__name__)
 _evaluated = jax.jit(evaluated)
+
+# Times that a worker may fail with one batch. The others would train on without it.
+TRIES = 3
 
 
 class Run(NamedTuple):
@@ -125,7 +129,9 @@ class Master:
         self._given: dict[int, int] = {}  # number of updates in each worker's params
         self._arrived: dict[int, Gradient] = {}  # not yet applied, the oldest first
         self._updates = 0  # number of steps since the start or the resume
-        self._refused_in_row = 0
+        # By worker: refusals since its last finite gradient, and failures of its batch.
+        self._refused_in_row: Counter[int] = Counter()
+        self._failed_in_row: Counter[int] = Counter()
         self._predicts = bool(states_in(state.opt_state, WeightPredictionState))
 
     def prepare(self, check: Callable[[int, Any], None]) -> None:
@@ -248,7 +254,6 @@ class Master:
                 first = np.empty((0, *value.shape), value.dtype)
                 state.metrics.setdefault(name, Column(first)).append(value)
         self._updates += 1
-        self._refused_in_row = 0
         if len(state.applied) < options.num_gradients:
             for worker in due:
                 self._send(worker)
@@ -263,8 +268,10 @@ class Master:
             case Ready(worker):
                 self._send(worker)
             case Gradient(worker, finite=True):
+                del self._failed_in_row[worker], self._refused_in_row[worker]
                 self._arrived[worker] = report
             case Gradient(worker):  # Not finite.
+                del self._failed_in_row[worker]
                 self._refuse(report)
             case Ended(worker):
                 self._end(worker)
@@ -322,10 +329,18 @@ class Master:
                 f"max_failures={limit} replacements, with "
                 f"{counted(len(state.applied), 'gradient')} applied."
             ) from error
+        self._failed_in_row[worker] += 1
+        if self._failed_in_row[worker] >= TRIES:
+            raise RuntimeError(
+                f"worker {worker} failed with {type(error).__name__} in {TRIES} tries "
+                f"of its batch {state.next_batches[worker]}, with "
+                f"{counted(len(state.applied), 'gradient')} applied: correct the "
+                "cause above, or let batches leave out that batch."
+            ) from error
         # `start` reports again, and the worker then receives the current parameters.
         tick = len(state.applied)
         state.replaced.append((worker, tick))
-        logger.warning(
+        logger.info(
             "worker %d failed at tick %d and is replaced: %r", worker, tick, error
         )
         self._workers.start(worker)
@@ -335,15 +350,18 @@ class Master:
         worker = report.worker
         self._state.next_batches[worker] = report.batch_index + 1
         self._state.refused += 1
-        self._refused_in_row += 1
+        self._refused_in_row[worker] += 1
         limit = self._options.max_refused
-        if self._refused_in_row > limit:
+        if self._refused_in_row[worker] > limit:
             raise FloatingPointError(
-                f"more than max_refused={limit} gradients in a row were not finite, "
-                f"the last of worker {worker}; {len(self._state.applied)} were "
-                "applied."
+                f"more than max_refused={limit} gradients of worker {worker} in a row "
+                f"were not finite; {len(self._state.applied)} were applied: check that "
+                "worker's batches, or lower the learning rate."
             )
-        logger.warning("a gradient of worker %d is not finite and is refused", worker)
+        if self._refused_in_row[worker] == 1:
+            logger.warning(
+                "a gradient of worker %d is not finite and is refused", worker
+            )
         self._send(worker)
 
 

@@ -69,9 +69,9 @@ def run(
 
     .. math:: x_{k+1} = x_k + \mathrm{optimizer}\bigl(g_{w_k}(x_{k - \tau_k})\bigr).
 
-    The master replaces workers that fail, and refuses gradients with NaN or infinity.
-    :doc:`/reference/engine` has programs, and the rules for failures, checkpoints, and
-    model state.
+    A worker that fails is replaced, and tries the same batch again. The master refuses
+    gradients with NaN or infinity. :doc:`/reference/engine` has programs, and the rules
+    for failures, checkpoints, and model state.
 
     Args:
       gradient: A function that takes the parameters and a batch, and returns the
@@ -83,6 +83,7 @@ def run(
         worker's batches. Each batch is a pytree of arrays. Every worker needs at least
         one batch. When a worker's iterator ends, the other workers continue without
         that worker. A batch with a new shape causes a new compilation of `gradient`.
+        After a failure, the function is called again, and must return the same batches.
       optimizer: The master's optax optimizer. It must not use a line search. It must
         not exchange data between workers either, which rules out algorithms such as
         `dj.send_less`. `run` passes each gradient's staleness to the optimizer's
@@ -119,9 +120,9 @@ def run(
         `TimeoutError`. This includes loading the first batches, and the start and
         compilation of actors.
       max_failures: Maximum total number of times that a failed worker is replaced. One
-        more failure ends the run with an error.
-      max_refused: The run ends with an error if more than this many gradients in a row
-        contain NaN or infinity. The gradients of all workers count together.
+        more failure ends the run with an error, as does the third one with one batch.
+      max_refused: The run ends with an error if more than this many gradients of one
+        worker in a row contain NaN or infinity.
       on_progress: A function that the master calls after each update. It receives a
         `Progress`, which holds the number of applied gradients, the current parameters,
         and more. To show a progress line, pass `dj.engine.progress_line()`. The master
@@ -144,9 +145,10 @@ def run(
         parameters of other shapes.
       ValueError: If all workers run out of batches before `num_gradients` gradients
         have been applied.
-      RuntimeError: If workers fail more than `max_failures` times in total, or if
-        writing a checkpoint fails in the background.
-      FloatingPointError: If more than `max_refused` gradients in a row are not finite.
+      RuntimeError: If workers fail more than `max_failures` times in total, or three
+        times with one batch, or if writing a checkpoint fails in the background.
+      FloatingPointError: If more than `max_refused` gradients of one worker in a row
+        are not finite.
       TimeoutError: If the master hears from no worker for `timeout` seconds.
       ImportError: If you pass `actors` and Ray is not installed, or if you pass
         `checkpoints` and Orbax is not installed.

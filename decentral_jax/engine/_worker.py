@@ -70,8 +70,8 @@ class _Paused(Exception):
 class Worker:
     """Draws the batches of one worker, and computes their gradients on its device.
 
-    The device of the `master` receives them. `drawn` is the number of all batches so
-    far; at the beginning, that of the batches to skip.
+    The device of the `master` receives them. `drawn` is the number of batches to skip.
+    After an exception, the worker tries the same batch again.
     """
 
     def __init__(
@@ -84,25 +84,29 @@ class Worker:
         drawn: int,
     ):
         self.device = device
-        self.drawn = drawn
+        self._drawn = drawn
         self._index = index
         self._batches = batches
         self._gradients = gradients
         self._master = master
         self._iterator: Iterator[Any] | None = None
         self._position = 0  # number of batches taken from the current iterator
-        self._error: BaseException | None = None  # raised by the iterator's last draw
-        self._ahead: list[Any] = []  # a batch drawn in advance, at most one
+        self._error: BaseException | None = None  # raised by the current iterator
+        # A batch that has been drawn stays here until it has a gradient; at most one.
+        self._ahead: list[Any] = []
+
+    @property
+    def used(self) -> int:
+        """The number of batches that have a gradient, or were to be skipped."""
+        return self._drawn - len(self._ahead)
 
     def start(self) -> Ready | Ended | Skipping:
         """Draws a batch in advance, and reports its types.
 
         After `Skipping`, call this method again.
         """
-        # A batch is left here if its types could not be determined. It is lost.
-        self._ahead.clear()
         try:
-            if not self._draw():
+            if not self._ahead and not self._draw():
                 return Ended(self._index)
         except _Paused:
             return Skipping(self._index)
@@ -117,45 +121,43 @@ class Worker:
         if not self._ahead and not self._draw():
             return Ended(self._index)
         # Compute on this worker's device, and wait until the result has arrived.
-        args = _on(self.device, (model, self._ahead.pop()))
+        args = _on(self.device, (model, self._ahead[0]))
         value, metrics, finite = self._gradients(self.device, *args)
         value = jax.block_until_ready(_on(self._master, value))
         # Without metrics, do not call `device_get`, which takes longer than this check.
         metrics = jax.device_get(metrics) if metrics else {}
-        return Gradient(self._index, value, metrics, bool(finite), self.drawn - 1)
+        gradient = Gradient(self._index, value, metrics, bool(finite), self.used)
+        self._ahead.clear()
+        return gradient
 
     def _draw(self) -> bool:
         """Draws a batch, and returns False if there are none left."""
-        error, same = self._error, False
-        if self._iterator is None:
+        # After an exception, a generator has ended, and another iterator may have
+        # passed over a batch. Only a new one is sure to have all of them.
+        if self._iterator is None or self._error is not None:
             self._begin()
         if self._advance():
             return True
-        if error is not None:
-            # A generator ends after it raises, which looks like the end of the data.
-            # Ask for a new iterator. An iterator that can continue after an error has
-            # already returned a batch above.
-            same = not self._begin()
-            if self._advance():
-                return True
-        # The end of the same iterator, or of one with fewer batches than were drawn, is
-        # not the end of the data.
-        if same or self._position < self.drawn:
+        if self._position < self._drawn:
             raise RuntimeError(
                 f"batches({self._index}) ended after "
                 f"{counted(self._position, 'batch')} when it was called again after a "
-                f"failure or in a resumed run, but {self.drawn} had been drawn: return "
-                "a new iterator over all batches from each call."
-            ) from error
+                f"failure or in a resumed run, but {self._drawn} had been drawn: "
+                "return a new iterator over all batches from each call."
+            )
         return False
 
-    def _begin(self) -> bool:
-        """Asks for a new iterator, and returns False if it is the current one."""
+    def _begin(self) -> None:
+        """Asks for a new iterator."""
         iterator = iter(self._batches(self._index))
         if iterator is self._iterator:
-            return False
-        self._iterator, self._position = iterator, 0
-        return True
+            raise RuntimeError(
+                f"batches({self._index}) has raised {self._error!r}, and cannot repeat "
+                "that batch: return a new iterator over all batches from each call."
+            ) from self._error
+        self._iterator = iterator
+        self._position = 0
+        self._error = None
 
     def _advance(self) -> bool:
         """Draws one batch, and returns False at the end of the iterator."""
@@ -163,7 +165,7 @@ class Worker:
         # A new iterator starts at position 0: skip the batches drawn before.
         end = time.monotonic() + PAUSE
         try:
-            while self._position <= self.drawn:
+            while self._position <= self._drawn:
                 batch = next(self._iterator)
                 self._position += 1
                 if time.monotonic() > end:
@@ -173,11 +175,10 @@ class Worker:
         except BaseException as error:
             self._error = error
             raise
-        if self._position <= self.drawn:
+        if self._position <= self._drawn:
             raise _Paused
-        self._error = None
         self._ahead.append(batch)
-        self.drawn += 1
+        self._drawn += 1
         return True
 
 

@@ -101,7 +101,7 @@ def assert_replayed(result):
 
 
 class Targets:
-    """Batches that continue after an error; one process exits."""
+    """Batches of which one raises an error once, and one ends its process once."""
 
     def __init__(self, worker, died):
         self.worker, self.died = worker, died
@@ -116,7 +116,9 @@ class Targets:
         if (self.worker, self.draws) == (2, 4) and not self.died.exists():
             self.died.touch()
             os._exit(1)
-        if (self.worker, self.draws) == (1, 4):
+        raised = self.died.with_name("raised")
+        if (self.worker, self.draws) == (1, 4) and not raised.exists():
+            raised.touch()
             raise OSError("no disk")
         self.index += 1
         return target(self.worker, self.index)
@@ -369,6 +371,7 @@ def test_busy_actors_are_ended(tmp_path):
 @pytest.mark.parametrize("seed", range(KILLS))
 def test_a_killed_process(cluster, tmp_path, seed, caplog):
     """`kill -9` at a random time. Each gradient adds to one entry, exactly once."""
+    caplog.set_level("INFO", "decentral_jax")
     rng = np.random.default_rng(seed)
     victim, wait = rng.integers(2), rng.uniform(0, 1)
 
@@ -402,6 +405,8 @@ def test_a_killed_process(cluster, tmp_path, seed, caplog):
     killer.join()
     assert [worker for worker, _ in result.replaced] == [victim]
     assert f"worker {victim} failed" in caplog.text
+    used = result.batch_indices[result.trace.workers == victim]
+    np.testing.assert_array_equal(used, range(len(used)))
     expected = np.zeros(2 * GRADIENTS)
     expected[result.trace.workers * GRADIENTS + result.batch_indices] = -1
     assert expected.sum() == -GRADIENTS

@@ -34,6 +34,7 @@ def one_hot(worker, index):
 @pytest.mark.parametrize("seed", range(20))
 def test_a_killed_worker(seed, caplog):
     """Each gradient adds to one entry: all are applied once, and none is lost."""
+    caplog.set_level(logging.INFO, "decentral_jax")
     rng = np.random.default_rng(seed)
     victim, draw = rng.integers(4), rng.integers(1, 10)
     pauses = rng.uniform(0, 0.002, 4)
@@ -62,7 +63,7 @@ def test_a_killed_worker(seed, caplog):
 
 
 def test_a_failing_gradient():
-    """A failing worker loses its batch and continues with the next one."""
+    """The new worker tries the same batch again."""
     broken = []
 
     def check(batch):
@@ -83,12 +84,12 @@ def test_a_failing_gradient():
     )
     assert [worker for worker, _ in result.replaced] == [1]
     used = result.batch_indices[result.trace.workers == 1]
-    np.testing.assert_array_equal(used[:4], [0, 1, 3, 4])
+    np.testing.assert_array_equal(used[:4], [0, 1, 2, 3])
     np.testing.assert_allclose(result.params, replayed(result), rtol=1e-5)
 
 
 def test_a_worker_fails_too_often():
-    sources = [Source(i, fails=lambda draw, i=i: i == 1 and draw > 3) for i in range(2)]
+    sources = [Source(i, fails=lambda draw, i=i: i == 1 and draw % 2) for i in range(2)]
     message = "worker 1 failed with OSError after max_failures=3"
     with pytest.raises(RuntimeError, match=message) as caught:
         start(
@@ -107,18 +108,36 @@ def test_a_worker_fails_at_the_first_batch():
     np.testing.assert_allclose(result.params, replayed(result), rtol=1e-5)
 
 
-def test_unusable_batches_are_skipped():
-    """Also one at the start of a worker, and several in a row."""
-    bad = {0, 1, 4, 5}
-
+@pytest.mark.parametrize("bad", [0, 4])
+def test_an_unusable_batch_ends_the_run(bad):
     def batch(worker, index):
-        return target(worker, index) if index not in bad else np.array([None, "a"])
+        is_bad = (worker, index) == (1, bad)
+        return np.array([None, "a"]) if is_bad else target(worker, index)
 
-    # Ten good batches each, so that a fast worker cannot do the other one's share.
-    sources = [itertools.islice(Source(i, batch), 10 + len(bad)) for i in range(2)]
-    result = start(batches=sources.__getitem__, num_gradients=20, num_workers=2)
-    assert len(result.replaced) == 2 * len(bad)
-    np.testing.assert_allclose(result.params, replayed(result), rtol=1e-5)
+    message = f"worker 1 failed with TypeError in 3 tries of its batch {bad}"
+    with pytest.raises(RuntimeError, match=message):
+        start(batches=lambda i: Source(i, batch), num_gradients=10**5, num_workers=2)
+
+
+@pytest.mark.parametrize("failures", [1, 2, 3])
+def test_an_iterator_that_passes_over_its_error_loses_no_batch(failures):
+    """After an exception, `map` continues with the next item."""
+    left = list(range(failures))
+
+    def load(index):
+        if index == 2 and left:
+            raise OSError(f"no disk {left.pop()}")
+        return target(0, index)
+
+    run = functools.partial(start, num_gradients=5, num_workers=1)
+    if failures == 3:
+        with pytest.raises(RuntimeError, match="3 tries of its batch 2") as caught:
+            run(batches=lambda _: map(load, range(9)))
+        assert str(caught.value.__cause__) == "no disk 0"
+    else:
+        result = run(batches=lambda _: map(load, range(9)))
+        np.testing.assert_array_equal(result.batch_indices, range(5))
+        np.testing.assert_allclose(result.params, replayed(result), rtol=1e-5)
 
 
 def test_the_bound_ignores_a_restarting_worker():
@@ -144,7 +163,7 @@ def test_an_exiting_worker():
         yield target(worker, 0)
         raise SystemExit
 
-    with pytest.raises(RuntimeError, match="failed with SystemExit after max_failures"):
+    with pytest.raises(RuntimeError, match="failed with SystemExit in 3 tries"):
         start(batches=batches, num_gradients=9, num_workers=2)
 
 
@@ -259,6 +278,21 @@ def test_too_many_gradients_that_are_not_finite():
         )
 
 
+@pytest.mark.parametrize("mode", [{}, {"synchronous": True}])
+def test_good_gradients_of_others_do_not_excuse_a_worker(mode, caplog):
+    def batch(worker, index):
+        return target(worker, 0) + np.float32(np.nan if worker == 1 else 0)
+
+    with pytest.raises(FloatingPointError, match="100 gradients of worker 1 in a row"):
+        start(
+            batches=lambda i: Source(i, batch),
+            num_gradients=9000,
+            num_workers=3,
+            **mode,
+        )
+    assert len(caplog.records) == 1
+
+
 def test_refused_gradients_are_counted_in_a_row():
     def batch(worker, index):
         return target(worker, index) + np.float32(0 if index % 2 else np.nan)
@@ -277,6 +311,7 @@ def test_refused_gradients_are_counted_in_a_row():
 @pytest.mark.parametrize("mode", [{"synchronous": True}, {"max_staleness": 3}])
 def test_a_hanging_worker(draws, mode, caplog):
     """The error names it, and the engine joins the other threads."""
+    caplog.set_level(logging.INFO, "decentral_jax")
     wake = threading.Event()
 
     def batches(worker):
@@ -345,10 +380,3 @@ def test_an_error_does_not_wait_for_busy_workers(error):
 def test_busy_workers_are_joined():
     start(batches=lambda i: endless(i, 0.3 * i), num_gradients=5, num_workers=2)
     assert not threads()
-
-
-def test_failures_are_warnings(caplog):
-    sources = [Source(i, fails=lambda draw: draw == 4) for i in range(1)]
-    start(batches=sources.__getitem__, num_gradients=9, num_workers=1)
-    (record,) = caplog.records
-    assert record.levelno == logging.WARNING

@@ -1,5 +1,6 @@
 """Runs of the engine on a quadratic, with parameters as their only state."""
 
+import contextlib
 import functools
 import threading
 import time
@@ -21,7 +22,7 @@ def quadratic(x, batch):
 
 
 class Source:
-    """Batches that continue after an error, unlike a generator."""
+    """Batches of which some draws fail. Those that a new iterator repeats never do."""
 
     def __init__(self, worker, batch=target, fails=lambda index: False, seconds=0.0):
         self.worker, self.batch, self.fails = worker, batch, fails
@@ -29,7 +30,11 @@ class Source:
         self.index = self.draws = 0
 
     def __iter__(self):
-        return self
+        for index in range(self.index):
+            yield self.batch(self.worker, index)
+        with contextlib.suppress(StopIteration):
+            while True:
+                yield next(self)
 
     def __next__(self):
         time.sleep(self.seconds)
