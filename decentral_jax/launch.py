@@ -12,6 +12,7 @@ signal ends one of them, the others continue, and the launcher starts it again.
 
 import argparse
 import contextlib
+import math
 import os
 import signal
 import socket
@@ -33,8 +34,13 @@ from decentral_jax.processes._output import Relay
 
 __all__ = ["main", "run"]
 
-# Seconds that processes have by default to end on their own, before they are killed.
-GRACE = 5.0
+# Seconds that processes have by default to end after a failure, before they are killed.
+# A site needs up to 20 to hand in its steps.
+GRACE = 30.0
+# Seconds within which signals count as one: `timeout` and terminals send theirs twice.
+ECHO = 0.2
+# Seconds after which the launcher says for which processes it waits.
+NOTICE = 2.0
 # Number of times that a peer is started again after less than so many seconds.
 TRIES, SOON = 5, 60.0
 
@@ -100,8 +106,8 @@ def _parser() -> argparse.ArgumentParser:
         type=float,
         default=GRACE,
         metavar="SECONDS",
-        help="time to end, for example to save, after Ctrl-C, SIGTERM, or the failure "
-        f"of another process; {GRACE:g} by default",
+        help="time to end, for example to save, after the failure of another "
+        f"process; {GRACE:g} by default",
     )
     add("-m", action="store_true", help="run the script as a module")
     add("script", help="Python file, or module name with -m")
@@ -120,9 +126,9 @@ def run(
 ) -> int:
     """Runs a command in several processes that can find each other.
 
-    By default, the processes form one JAX job. Ctrl-C, SIGTERM, and SIGHUP end all
-    processes and their children. :doc:`/reference/jobs` has the rules for devices,
-    restarts, and signals.
+    By default, the processes form one JAX job. The launcher passes Ctrl-C, SIGTERM, and
+    SIGHUP on to all processes and their children, and waits for them. A second signal
+    kills them. :doc:`/reference/jobs` has the rules for devices, restarts, and signals.
 
     Args:
       command: The program and its arguments.
@@ -133,7 +139,7 @@ def run(
         others, and is restarted if a signal ends it.
       sites: The same as `peers`, but without addresses. Pass at most one of the two.
       grace: Seconds that the processes have to exit on their own, for example to save,
-        when the launcher ends them.
+        after another one has failed.
 
     Returns:
       0 if all processes exit with 0; otherwise, the exit code of the first one that
@@ -206,6 +212,14 @@ def _signals() -> Iterator[list[int]]:
     """Collects signals that end the job in a list instead of raising exceptions."""
     received: list[int] = []
     before = {}
+    last = -math.inf
+
+    def collect(number: int, _: object) -> None:
+        nonlocal last
+        if time.monotonic() > last + ECHO:
+            last = time.monotonic()
+            received.append(number)
+
     # In other threads, the caller handles signals.
     if threading.current_thread() is threading.main_thread():
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -215,7 +229,7 @@ def _signals() -> Iterator[list[int]]:
             if number == signal.SIGHUP and old == signal.SIG_IGN:
                 continue
             before[number] = old
-            signal.signal(number, lambda number, _: received.append(number))
+            signal.signal(number, collect)
         # If the caller ignores this signal, the exit codes of children are lost.
         before[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     try:
@@ -236,13 +250,18 @@ for line in sys.stdin:
         sys.exit()
     number = int(line)
     groups.append(number) if number > 0 else groups.remove(-number)
-for number, seconds in ((signal.SIGTERM, {grace}), (signal.SIGKILL, 0)):
+def send(number):
     for group in list(groups):
         try:
             os.killpg(group, number)
         except OSError:
             groups.remove(group)
-    time.sleep(seconds * bool(groups))
+send(signal.SIGTERM)
+deadline = time.monotonic() + float("{grace}")
+while groups and time.monotonic() < deadline:
+    time.sleep(0.1)
+    send(0)
+send(signal.SIGKILL)
 """
 
 
@@ -356,22 +375,26 @@ def _wait(
 
 
 def _say(text: str) -> None:
-    print(text, file=sys.stderr)
+    # After SIGHUP, the terminal has gone.
+    with contextlib.suppress(OSError):
+        print(text, file=sys.stderr)
 
 
 def _end(members: list[subprocess.Popen], received: list[int], grace: float) -> None:
-    """Signals all members and their children to end, and later kills them."""
-    enough = min(len(received), 1)
+    """Signals all members and their children to end, and waits for them.
+
+    A second signal kills them. So do `grace` seconds, after a failure, or after only
+    children are left.
+    """
+    was_signaled = bool(received)
     number = signal.SIGINT if received[:1] == [signal.SIGINT] else signal.SIGTERM
     for member in members:
         _signal(member, number)
     deadline = time.monotonic() + grace
+    notice_at = time.monotonic() + NOTICE
     left = list(members)
     orphaned: set[subprocess.Popen] = set()
-    while left and time.monotonic() < deadline:
-        # Another signal, in addition to the one that ended the job: do not wait.
-        if len(received) > enough:
-            break
+    while left and len(received) < 2:
         time.sleep(0.02)
         left = [m for m in left if m.poll() is None or _signal(m, 0)]
         # Children may ignore Ctrl-C, and outlive their parent.
@@ -379,12 +402,20 @@ def _end(members: list[subprocess.Popen], received: list[int], grace: float) -> 
             if member.returncode is not None and member not in orphaned:
                 orphaned.add(member)
                 _signal(member, signal.SIGTERM)
-    else:
-        if slow := [str(members.index(m)) for m in left if m.poll() is None]:
-            _say(
-                f"process {', '.join(slow)} did not end within {grace:g} seconds, and "
-                "is killed: for more time, pass --grace"
-            )
+        now = time.monotonic()
+        running = ", ".join(str(members.index(m)) for m in left if m not in orphaned)
+        if running and was_signaled:
+            deadline = now + grace
+            if now > notice_at:
+                notice_at = math.inf
+                _say(f"waiting for process {running} to end: a second signal kills it")
+        elif now > deadline:
+            if running:
+                _say(
+                    f"process {running} did not end within {grace:g} seconds, and is "
+                    "killed: for more time, pass --grace"
+                )
+            break
     for member in left:
         _signal(member, signal.SIGKILL)
     for member in members:

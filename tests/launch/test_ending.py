@@ -81,9 +81,11 @@ except KeyboardInterrupt:
 
 @pytest.mark.slow
 def test_ctrl_c_arrives_as_such():
-    """A program may save its state then, as if it ran alone."""
-    with launcher(SAVES) as process:
+    """A program may save its state then, for longer than the grace time."""
+    with launcher(SAVES, grace=0.1) as process:
         process.send_signal(signal.SIGINT)
+        time.sleep(launch.ECHO / 4)
+        process.send_signal(signal.SIGINT)  # as `timeout` does
         out, _ = process.communicate(timeout=20)
     assert sorted(out.splitlines()) == ["[0] saved", "[1] saved"]
     assert process.returncode == 130
@@ -147,7 +149,7 @@ subprocess.run(["sleep", "%s"])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_second_signal_kills_at_once(number):
     seconds = f"62.{int(number)}"
-    with launcher(IGNORES_SIGNALS % seconds) as process:
+    with launcher(IGNORES_SIGNALS % seconds, grace=0.1) as process:
         time.sleep(0.2)
         begin = time.monotonic()
         process.send_signal(number)

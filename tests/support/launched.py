@@ -14,7 +14,7 @@ def python_command(text, *arguments):
 
 
 @contextlib.contextmanager
-def launcher(member, ignored=None):
+def launcher(member, ignored=None, grace=5.0):
     """Starts a launcher of two members in its own process; waits until both print.
 
     The launcher handles signals like a foreground program, even if pytest ignores some
@@ -27,8 +27,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 if {ignored}:
     signal.signal({ignored}, signal.SIG_IGN)
-launch.GRACE = 30.0
-sys.exit(launch.run({python_command(member)!r}, 2))
+sys.exit(launch.run({python_command(member)!r}, 2, grace={grace}))
 """
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL, "text": True}
     with subprocess.Popen(python_command(program), **pipes) as process:
