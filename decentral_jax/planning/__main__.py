@@ -84,7 +84,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             process_id=number,
         )
         _advise(options, names)
-    first = address(machines[0].ip, machines[0].port)
+    first = address(machines[0].host, machines[0].port)
     _say(
         f"start training here by\n{COORDINATOR}={first} {NUM_PROCESSES}={len(names)} "
         f"{PROCESS_ID}={number} python train.py"

@@ -17,7 +17,13 @@ from typing import Any, Self
 
 from decentral_jax._core.wording import printable
 from decentral_jax.processes._environment import address, host_and_port
-from decentral_jax.processes._rendezvous import encoded, has_fields, listening, received
+from decentral_jax.processes._rendezvous import (
+    encoded,
+    has_fields,
+    listening,
+    local_host,
+    received,
+)
 
 DEFAULT_PORT = 7000
 # Seconds for one connection, and between two attempts.
@@ -60,6 +66,11 @@ class Machine:
     def is_loopback(self) -> bool:
         """Whether its address means the machine on which it is used."""
         return bool(self.ip) and ipaddress.ip_address(self.ip).is_loopback
+
+    @property
+    def host(self) -> str:
+        """What to pass to `initialize`, to which a loopback address means only that."""
+        return self.name if self.is_loopback else self.ip
 
 
 # What is wrong with a machine, and the remedy.
@@ -140,8 +151,9 @@ class Meeting:
             # Several processes on one machine may use its loopback addresses.
             if other.is_loopback and not machines[number].is_loopback:
                 other.state = "loopback"
-        self._main = listening("", machines[number].port, QUEUE)
-        self._further = listening("", 0, QUEUE)
+        host = local_host(machines[number].name)
+        self._main = listening(host, machines[number].port, QUEUE)
+        self._further = listening(host, 0, QUEUE)
         self._further_port = self._further.getsockname()[1]
         self._main.settimeout(PAUSE)
         self._is_over = threading.Event()
@@ -194,7 +206,7 @@ class Meeting:
         """Address on which process 0 of a job can listen."""
         first = self.machines[0]
         port = first.said["further"] if self.number else self._further_port
-        return address(first.ip, port)
+        return address(first.host, port)
 
     def problems(self) -> dict[str, str]:
         """Returns all problems, and who says so if this machine does not have them."""

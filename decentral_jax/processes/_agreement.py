@@ -13,15 +13,17 @@ from typing import Any
 import jax
 
 from decentral_jax._core import jax_private
-from decentral_jax._core.checks import check_interval, warn_once
+from decentral_jax._core.checks import check_interval
 from decentral_jax._core.version import __version__
 from decentral_jax._core.wording import counted, printable
 from decentral_jax.processes import _reach, _watch
 from decentral_jax.processes._environment import (
     TIMEOUT,
+    address,
     found_options,
     given_numbers,
     patience,
+    sign_of_others,
 )
 from decentral_jax.processes._rendezvous import meet
 
@@ -29,44 +31,36 @@ logger = logging.getLogger(__package__)
 
 # Numbers the calls of `agree`, which are the same in all processes.
 _call_numbers = itertools.count()
+# Whether this process is known to be a job of its own, such as a site or a peer.
+_is_independent = False
 
 
-def _unconnected_processes() -> int:
-    """Returns the size of a launcher's job that this process has not joined, or 0."""
-    started = given_numbers().get("num_processes") or 1
-    return started if started > 1 and not jax.distributed.is_initialized() else 0
-
-
-def check_initialized() -> None:
-    """Raises an error if a process that is one of several would train alone."""
-    if started := _unconnected_processes():
-        raise RuntimeError(
-            f"this process was started as one of {started}, but would train alone: "
-            "call dj.initialize() at the top of the program, before any computation "
-            "with JAX, or pass devices=jax.local_devices() to train alone."
-        )
+def declare_independent() -> None:
+    """Notes that processes that were started with this one are jobs of their own."""
+    global _is_independent
+    _is_independent = True
 
 
 def join_launched_job() -> None:
     """Connects a process that is one of several, or raises if it is too late."""
-    if _unconnected_processes() and not jax_private.has_started():
-        initialize()
-    check_initialized()
-    # The tasks of a step may also be separate runs, so they are not connected unasked.
-    tasks = os.environ.get("SLURM_STEP_NUM_TASKS", "1")
-    if tasks != "1" and not jax.distributed.is_initialized():
-        warn_once(
-            f"this is one of {tasks} tasks of srun, but its workers train alone: call "
-            "dj.initialize() at the top of the program, or pass "
-            "devices=jax.local_devices() to dj.Workers."
+    if _is_independent or jax.distributed.is_initialized():
+        return
+    if not (sign := sign_of_others()):
+        return
+    if jax_private.has_started():
+        raise RuntimeError(
+            f"this process {sign}, but would train alone: call dj.initialize() at the "
+            "top of the program, before any computation with JAX, or pass "
+            "devices=jax.local_devices() to train alone."
         )
+    initialize()
 
 
 def initialize(timeout: float | None = None, **options: Any) -> None:
     """Connects this process to the other processes of its job, if there are any.
 
     Call it before any other JAX function. It finds the processes that
-    `python -m decentral_jax.launch --processes N`, SLURM, Open MPI, Cloud TPU, or
+    `python -m decentral_jax.launch --processes N`, SLURM, MPI, Cloud TPU, or
     Kubernetes has started. If it finds no job, the process runs alone, so the same
     script works on a laptop and on a cluster. :doc:`/cluster` shows such a script,
     `docs/recipes/train.py`, and what each system needs.
@@ -106,7 +100,8 @@ def initialize(timeout: float | None = None, **options: Any) -> None:
         )
     options = found_options({**given_numbers(), **options})
     if not options:
-        return  # A single process.
+        declare_independent()
+        return
     host = _connect(options, patience())
     agree("versions", {"jax": jax.__version__, "decentral_jax": __version__})
     if host is not None and jax.default_backend() != "tpu":
@@ -125,16 +120,21 @@ def _connect(options: dict[str, Any], seconds: float) -> str | None:
             "lists devices, or opens a logger of dj.metrics, such as JSONLines."
         )
     processes, rank = options["num_processes"], options["process_id"]
-    host = None
+    meeting = meet(
+        options["coordinator_address"],
+        options.get("coordinator_bind_address"),
+        processes,
+        rank,
+        options.get("initialization_timeout", seconds),
+    )
+    options = options | {
+        "coordinator_address": address(*meeting.coordinator),
+        # Without it, JAX would listen on all addresses of the machine.
+        "coordinator_bind_address": address(*meeting.bound),
+    }
     if processes > 1:
-        sockets, coordinator, host = meet(
-            options["coordinator_address"],
-            options.get("coordinator_bind_address"),
-            processes,
-            rank,
-            options.get("initialization_timeout", seconds),
-        )
-        _watch.begin(_watch.Watch(rank, processes, sockets, seconds, coordinator))
+        watch = _watch.Watch(rank, processes, meeting.sockets, seconds, meeting.bound)
+        _watch.begin(watch)
     # The watch notices a lost process earlier than JAX, which would abort the others.
     rounded = max(1, round(seconds))
     waits = {
@@ -147,17 +147,17 @@ def _connect(options: dict[str, Any], seconds: float) -> str | None:
     # Only the main thread may set handlers, and only those that Python knows.
     if handler is not None and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, handler)
-    with jax_private.gloo_on(host):
+    with jax_private.gloo_on(meeting.host):
         on_cpus = jax.default_backend() == "cpu"
     if on_cpus and processes > 1:
         # With JAX 0.12, a program from the cache hangs in its first collective if it
         # runs on the CPUs of several processes. The cache may also get a folder later.
         if getattr(jax.config, "jax_compilation_cache_dir"):  # noqa: B009
-            logger.warning(
+            logger.info(
                 "ignoring the compilation cache: JAX cannot use it on CPU hosts"
             )
         jax.config.update("jax_enable_compilation_cache", False)
-    return host
+    return meeting.host if processes > 1 else None
 
 
 def _check_reach(host: str) -> None:

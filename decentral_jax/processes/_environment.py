@@ -5,7 +5,6 @@ which JAX reads.
 """
 
 import contextlib
-import logging
 import math
 import os
 import re
@@ -19,8 +18,6 @@ from decentral_jax._core.jax_private import (
 )
 from decentral_jax.processes import _gpus
 
-logger = logging.getLogger(__name__)
-
 # Environment variables that `decentral_jax.launch` sets for each process, in addition
 # to JAX_COORDINATOR_ADDRESS.
 NUM_PROCESSES = "DECENTRAL_JAX_NUM_PROCESSES"
@@ -33,7 +30,18 @@ KEY = "DECENTRAL_JAX_KEY"  # encrypts the messages of peers
 FINISHED = "DECENTRAL_JAX_FINISHED"
 COORDINATOR = "JAX_COORDINATOR_ADDRESS"
 BIND = "JAX_COORDINATOR_BIND_ADDRESS"
-OPEN_MPI = "OMPI_COMM_WORLD_SIZE"
+POD_INDEX = "JOB_COMPLETION_INDEX"  # of an indexed job of Kubernetes
+# For each way to start processes, the variables with their number, with the index of
+# this one, and with its index on its machine. The first one that is set counts, because
+# each may run within a later one.
+_STARTERS = (
+    ("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_LOCAL_RANK"),
+    # MPICH and its relatives, such as Intel MPI.
+    ("PMI_SIZE", "PMI_RANK", "MPI_LOCALRANKID"),
+    # In the shell of salloc, SLURM_NTASKS counts tasks that have not been started.
+    ("SLURM_STEP_NUM_TASKS", "SLURM_PROCID", "SLURM_LOCALID"),
+)
+ALONE = f"To run it alone, set {NUM_PROCESSES}=1"
 
 
 def host_and_port(text: str, name: str) -> tuple[str, int]:
@@ -99,10 +107,12 @@ def found_options(options: dict[str, Any]) -> dict[str, Any]:
     """Completes options of `jax.distributed.initialize`; none if a process is alone."""
     names = (*_BY_HAND, "local_device_ids")
     found = {name: options.get(name) for name in names}
-    known = os.environ.get(COORDINATOR)
+    known = os.environ.get(COORDINATOR) or None
     found["coordinator_address"] = found["coordinator_address"] or known
-    # With Open MPI, no number means all GPUs; see `_own_gpus`.
-    needed = _BY_HAND if OPEN_MPI in os.environ else names
+    # With MPI and SLURM, no number means all GPUs; see `_own_gpus`.
+    needed = _BY_HAND if "local_device_ids" in options else names
+    if found["num_processes"] == 1 and found["process_id"] is None:
+        found["process_id"] = 0
     # The only process of a job has nobody to find.
     if found["num_processes"] != 1 and None in [found[name] for name in needed]:
         has_address = found["coordinator_address"] is not None
@@ -114,6 +124,12 @@ def found_options(options: dict[str, Any]) -> dict[str, Any]:
         found["local_device_ids"] = _own_gpus(found["local_device_ids"])
     # A job of one process needs no coordinator.
     given: dict[str, Any] = {x: found[x] for x in _BY_HAND if found[x] is not None}
+    if not given and POD_INDEX in os.environ:
+        raise ValueError(
+            f"this pod has the index {os.environ[POD_INDEX]} in its job, but cannot "
+            f"find the other pods: set {', '.join(_BY_HAND.values())}; or install "
+            f"jax[k8s], which asks Kubernetes for them. {ALONE}."
+        )
     if not given or given == {"num_processes": 1, "process_id": 0}:
         return {}
     if missing := [_BY_HAND[name] for name in _BY_HAND if name not in given]:
@@ -121,7 +137,7 @@ def found_options(options: dict[str, Any]) -> dict[str, Any]:
         raise ValueError(
             f"this process belongs to a job ({said}), but cannot find the other "
             f"processes: also set {' and '.join(missing)}, or start it with python -m "
-            "decentral_jax.launch. To run it alone, set none of them."
+            f"decentral_jax.launch. {ALONE}, and none of the others."
         )
     processes, rank = given["num_processes"], given["process_id"]
     if not 0 <= rank < processes:
@@ -146,12 +162,8 @@ def _detected(found: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
     method = options.get("cluster_detection_method")
     # A pod without an index is not one of several, and may not ask Kubernetes.
     in_pod = "KUBERNETES_SERVICE_HOST" in os.environ
-    has_no_index = in_pod and "JOB_COMPLETION_INDEX" not in os.environ
+    has_no_index = in_pod and POD_INDEX not in os.environ
     if method is None and has_no_index and not is_in_cluster_beside_kubernetes():
-        logger.warning(
-            "this pod trains alone, because its job gives it no number: for several "
-            'pods, set completionMode: "Indexed"'
-        )
         method = "deactivate"
     if method == "deactivate":
         return found
@@ -183,15 +195,10 @@ def _own_gpus(suggested: list[Any] | None) -> list[Any] | None:
                 f"{chosen!r}."
             ) from None
 
-    def number(pattern, *names):
-        values = [os.environ.get(name, "") for name in names]
-        return next((int(m[0]) for v in values if (m := re.search(pattern, v))), 0)
-
-    # Open MPI and SLURM tell the number of processes on this machine, such as "8(x4)",
-    # and SLURM the GPUs of each process, such as "a100:2".
-    tasks = "OMPI_COMM_WORLD_LOCAL_SIZE", "SLURM_STEP_TASKS_PER_NODE"
-    processes = number(r"^\d+", *tasks)
-    own = number(r"\d+$", "SLURM_GPUS_PER_TASK")
+    processes = _processes_on_this_machine()
+    # SLURM tells the GPUs of each process, such as "a100:2".
+    count = re.search(r"\d+$", os.environ.get("SLURM_GPUS_PER_TASK", ""))
+    own = int(count[0]) if count else 0
     names = os.environ.get("CUDA_VISIBLE_DEVICES", "")
     visible = len(names.split(",")) if names else 0
     if processes == 1 or (visible and (visible == own or visible < processes)):
@@ -199,6 +206,18 @@ def _own_gpus(suggested: list[Any] | None) -> list[Any] | None:
     if own > 1 and suggested is not None:
         return [own * task + k for task in suggested for k in range(own)]
     return suggested
+
+
+def _processes_on_this_machine() -> int:
+    """Returns their number, or 0 if the environment does not tell."""
+    for name in "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS":
+        if processes := _integer(name):
+            return processes
+    # "2(x3),1" means two tasks on each of three nodes, and one on the fourth.
+    text = os.environ.get("SLURM_STEP_TASKS_PER_NODE", "")
+    runs = re.findall(r"(\d+)(?:\(x(\d+)\))?", text)
+    by_node = [int(tasks) for tasks, nodes in runs for _ in range(int(nodes or 1))]
+    return dict(enumerate(by_node)).get(_integer("SLURM_NODEID") or 0, 0)
 
 
 def given_numbers() -> dict[str, Any]:
@@ -209,14 +228,30 @@ def given_numbers() -> dict[str, Any]:
             "process_id": _integer(PROCESS_ID),
             "cluster_detection_method": "deactivate",
         }
-    if OPEN_MPI in os.environ:
-        # JAX detects the address only for some versions of Open MPI.
-        return {
-            "num_processes": _integer(OPEN_MPI),
-            "process_id": _integer("OMPI_COMM_WORLD_RANK"),
-            "local_device_ids": _own_gpus([_integer("OMPI_COMM_WORLD_LOCAL_RANK")]),
-        }
+    # Peers are jobs of their own, whoever has started them.
+    if PEER in os.environ:
+        return {"num_processes": 1, "process_id": 0}
+    for size, rank, local_rank in _STARTERS:
+        if size in os.environ:
+            numbers: dict[str, Any] = {
+                "num_processes": _integer(size),
+                "process_id": _integer(rank),
+            }
+            if local_rank in os.environ:
+                numbers["local_device_ids"] = _own_gpus([_integer(local_rank)])
+            return numbers
     return {}
+
+
+def sign_of_others() -> str:
+    """Returns why this process seems to be one of several, or an empty string."""
+    numbers = given_numbers()
+    if processes := numbers.get("num_processes"):
+        return f"was started as one of {processes}" if processes > 1 else ""
+    for name in PROCESS_ID, COORDINATOR, POD_INDEX:
+        if os.environ.get(name):
+            return f"belongs to a job, according to {name}"
+    return ""
 
 
 def _integer(name: str) -> int | None:
@@ -241,7 +276,7 @@ def environment_of(
     gpus = range(rank * devices, (rank + 1) * devices)
     return _with_cpu_devices(devices, needed_gpus=processes * devices) | {
         COORDINATOR: addresses[0],
-        # By default, JAX would listen on all addresses of the machine.
+        # The launcher's own environment may have another one.
         BIND: addresses[0],
         "JAX_LOCAL_DEVICE_IDS": ",".join(map(str, gpus)),
         NUM_PROCESSES: str(processes),
@@ -252,7 +287,10 @@ def environment_of(
 def environment_alone(rank: int, jobs: int, devices: int) -> dict[str, str]:
     """Returns the environment variables of a process that is a JAX job of its own."""
     variables = _with_cpu_devices(devices, needed_gpus=devices)
-    return variables | _gpus.of_job(rank, jobs, devices)
+    # The launcher may itself be one task of a cluster's job.
+    alone = {NUM_PROCESSES: "1", PROCESS_ID: "0"}
+    variables.pop(COORDINATOR, None)
+    return variables | alone | _gpus.of_job(rank, jobs, devices)
 
 
 def _with_cpu_devices(devices: int, needed_gpus: int) -> dict[str, str]:

@@ -89,7 +89,7 @@ def _on_sigint(number: int, frame: FrameType | None) -> None:
         raise KeyboardInterrupt
     if not _state.is_pending:
         _state.is_pending = True
-        threading.Thread(target=_remind, name="decentral_jax", daemon=True).start()
+        threading.Thread(target=_remind, name="Ctrl-C", daemon=True).start()
 
 
 def _has_waited() -> bool:

@@ -9,41 +9,86 @@ import ipaddress
 import socket
 import time
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 from decentral_jax._core import bounded_json
 from decentral_jax._core.wording import counted, printable
-from decentral_jax.processes._environment import host_and_port
+from decentral_jax.processes._environment import BIND, address, host_and_port
 
 MAX_MESSAGE_BYTES = bounded_json.MIB
 
 
+class Meeting(NamedTuple):
+    """What a process knows after all have connected to process 0."""
+
+    # By rank. Process 0 has one to each other process, and those have one to process 0.
+    sockets: dict[int, socket.socket]
+    coordinator: tuple[str, int]  # where this process reaches JAX's coordinator
+    bound: tuple[str, int]  # where that listens, if this is process 0
+    host: str  # the address of this machine that the other processes reach
+
+
 def meet(
-    address: str, bind: str | None, processes: int, rank: int, wait: float
-) -> tuple[dict[int, socket.socket], tuple[str, int], str]:
-    """Connects all processes to process 0, which has this address.
+    coordinator: str, bind: str | None, processes: int, rank: int, wait: float
+) -> Meeting:
+    """Connects all processes to process 0, which has the address `coordinator`.
 
-    It listens on the address `bind`, or on all its addresses. The others have `wait`
-    seconds to connect.
-
-    Returns:
-      The connections by rank: process 0 has one to each other process, and each other
-      process has one to process 0. Also, the host and port on which JAX's coordinator
-      will listen, and the address of this machine that the other processes reach.
+    It listens there, or on the address `bind`. The others have `wait` seconds to
+    connect.
     """
-    host, port = host_and_port(address, "coordinator_address")
+    host, port = host_and_port(coordinator, "coordinator_address")
     if rank:
         connection, own = _join(host, port, processes, rank, wait)
-        return {0: connection}, (host, port), own
-    bound = host_and_port(bind, "coordinator_bind_address") if bind else ("::", port)
-    found = _collect(*bound, processes, wait)
-    return found, bound, own_host(found.values())
+        # On the machine of process 0, its name may stand for a loopback address.
+        if is_loopback(own_host([connection])) and not is_loopback(own):
+            host = own
+        return Meeting({0: connection}, (host, port), (host, port), own)
+    if bind:
+        bound = host_and_port(bind, "coordinator_bind_address")
+    else:
+        bound = local_host(host), port
+    found = _collect(*bound, processes, wait) if processes > 1 else {}
+    own = own_host(found.values())
+    # The connections have shown which address the name stands for.
+    reached = {own_host([connection]) for connection in found.values()}
+    if not is_loopback(own):
+        reached = {x for x in reached if not is_loopback(x)}
+    if not bound[0] and reached <= {own}:
+        return Meeting(found, (own, port), (own, port), own)
+    return Meeting(found, (host, port), (bound[0] or "::", bound[1]), own)
+
+
+def local_host(name: str) -> str:
+    """Returns the IP address of this machine that others mean by a name or address.
+
+    It is empty if this machine cannot tell: a router may forward the address, and many
+    machines resolve their own name to a loopback address.
+    """
+    try:
+        found = socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return ""
+    for family, *_, place in sorted(found, key=lambda x: x[0] != socket.AF_INET):
+        host = str(place[0])
+        if is_loopback(host) == is_loopback(name):
+            with contextlib.suppress(OSError), socket.socket(family) as trial:
+                trial.bind(place)
+                return host
+    return ""
+
+
+def is_loopback(host: str) -> bool:
+    """Returns whether a name or an IP address means this machine on every machine."""
+    try:
+        return ipaddress.ip_address(host.removeprefix("::ffff:")).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"
 
 
 def own_host(connections: Iterable[socket.socket]) -> str:
     """Returns this machine's address in connections, if possible not a loopback one."""
     hosts = [each.getsockname()[0].removeprefix("::ffff:") for each in connections]
-    return min(hosts, key=lambda host: ipaddress.ip_address(host).is_loopback)
+    return min(hosts, key=is_loopback, default="127.0.0.1")
 
 
 def _collect(
@@ -63,8 +108,9 @@ def _collect(
                     raise TimeoutError(
                         f"{_listed(missing)} did not connect within "
                         f"{counted(timeout, 'second')}; process 0 of {processes} "
-                        f"listens on port {port}. Check whether the process is slow "
-                        "or has ended, or pass a longer timeout."
+                        f"listens on {address(host or '::', port)}. Check whether the "
+                        "process is slow or has ended, or pass a longer timeout. If it "
+                        f"reaches this machine at another address, set {BIND} to that."
                     ) from None
                 hello = received(connection, 5.0)
                 if not has_fields(hello, rank=int, processes=int):
@@ -114,7 +160,7 @@ def _join(
             if "go" in answer:
                 own = own_host([connection])
                 # On the machine of process 0, other machines may know another address.
-                if ipaddress.ip_address(own).is_loopback:
+                if is_loopback(own):
                     own = answer.get("host", own)
                 return connection, own
             connection.close()

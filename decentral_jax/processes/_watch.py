@@ -24,6 +24,7 @@ from decentral_jax._core import jax_private
 from decentral_jax._core.bounded_json import check_size
 from decentral_jax._core.wording import counted, printable
 from decentral_jax.processes._calls import calls
+from decentral_jax.processes._interrupts import exit_as_interrupted
 from decentral_jax.processes._rendezvous import (
     MAX_MESSAGE_BYTES,
     decoded,
@@ -173,6 +174,8 @@ class Watch:
             self._explain()
             if failed:
                 self._outlast()
+            elif calls.pressed:  # The program has ended before its next call.
+                exit_as_interrupted()
         finally:
             if failed:
                 _abandon()

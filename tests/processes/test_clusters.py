@@ -1,30 +1,20 @@
 """What a process concludes from the variables of Slurm, Open MPI, or the launcher."""
 
+import os
+
 import jax
+import numpy as np
 import pytest
 
 import decentral_jax as dj
-from decentral_jax.processes import _environment
-
-
-@pytest.mark.parametrize(
-    "variable", ["DECENTRAL_JAX_NUM_PROCESSES", "OMPI_COMM_WORLD_SIZE"]
-)
-def test_one_process_of_several_does_not_train_alone(monkeypatch, variable):
-    """Without `dj.initialize`, each process of a launcher would train on its own."""
-    jax.devices()  # From here on, it is too late for the workers to connect it.
-    monkeypatch.setenv(variable, "2")
-    with pytest.raises(RuntimeError, match=r"one of 2.*dj\.initialize\(\)"):
-        dj.Workers(8)
-    assert dj.Workers(8, devices=jax.local_devices()).num_workers == 8
-    monkeypatch.setenv(variable, "1")
-    assert dj.Workers(8).num_workers == 8
-
+from decentral_jax.processes import _agreement, _environment
+from tests.support.peers.together import ALONE
 
 SLURM = {
     "SLURM_JOB_ID": "1",
     "SLURM_STEP_NODELIST": "localhost",
     "SLURM_NTASKS": "8",
+    "SLURM_STEP_NUM_TASKS": "8",
     "SLURM_PROCID": "5",
     "SLURM_LOCALID": "1",
     "SLURM_STEP_NUM_NODES": "4",
@@ -37,7 +27,23 @@ OPEN_MPI = {
     "OMPI_COMM_WORLD_LOCAL_SIZE": "2",
     "JAX_COORDINATOR_ADDRESS": "localhost:1234",
 }
+MPICH = {
+    "PMI_SIZE": "8",
+    "PMI_RANK": "5",
+    "MPI_LOCALRANKID": "1",
+    "MPI_LOCALNRANKS": "2",
+    "JAX_COORDINATOR_ADDRESS": "localhost:1234",
+}
+UNEQUAL = SLURM | {
+    "SLURM_STEP_TASKS_PER_NODE": "1(x2),2,4",
+    "SLURM_GPUS_PER_TASK": "1",
+    "CUDA_VISIBLE_DEVICES": "0,1",
+}
 PLACES = {
+    "a node with fewer tasks": (UNEQUAL | {"SLURM_NODEID": "1"}, None),
+    "a node with more tasks": (UNEQUAL | {"SLURM_NODEID": "2"}, [1]),
+    "MPICH": (MPICH, [1]),
+    "MPICH, one process per machine": (MPICH | {"MPI_LOCALNRANKS": "1"}, None),
     "all see the same GPUs": (SLURM, [1]),
     "all see the same four GPUs": (SLURM | {"CUDA_VISIBLE_DEVICES": "0,1,2,3"}, [1]),
     "each sees its own GPU": (SLURM | {"CUDA_VISIBLE_DEVICES": "0"}, None),
@@ -87,9 +93,95 @@ def test_a_failed_detection_names_the_variable_to_set(monkeypatch):
         _environment.found_options({})
 
 
-def test_tasks_of_srun_say_that_they_train_alone(monkeypatch, caplog):
-    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
-    dj.Workers(8, devices=jax.local_devices())
-    assert not caplog.text
+@pytest.fixture
+def started(monkeypatch):
+    """Returns a function that sets variables, and returns the calls that connect."""
+    connections = []
+    monkeypatch.setattr(_agreement, "_is_independent", False)
+    monkeypatch.setattr(_agreement, "_connect", lambda x, _: connections.append(x))
+
+    def start(variables, *, has_computed=False):
+        monkeypatch.setattr(_agreement.jax_private, "has_started", lambda: has_computed)
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        return connections
+
+    return start
+
+
+OURS = {
+    "DECENTRAL_JAX_NUM_PROCESSES": "8",
+    "DECENTRAL_JAX_PROCESS_ID": "5",
+    "JAX_COORDINATOR_ADDRESS": "localhost:1234",
+}
+# MPI starts its processes from one task of SLURM on each node.
+PROXY = SLURM | {"SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "2"}
+COMPLETE = [OURS, SLURM, OPEN_MPI, MPICH, PROXY | MPICH, PROXY | OPEN_MPI]
+INCOMPLETE = [
+    {"JAX_COORDINATOR_ADDRESS": "localhost:1234"},
+    {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "JOB_COMPLETION_INDEX": "0"},
+    {"PMI_SIZE": "2", "PMI_RANK": "1"},
+    {"DECENTRAL_JAX_PROCESS_ID": "1"},
+]
+
+
+@pytest.mark.parametrize("variables", COMPLETE)
+def test_workers_connect_tasks_that_were_started_together(variables, started):
+    connections = started(variables)
     dj.Workers(8)
-    assert "one of 2 tasks of srun" in caplog.text
+    assert [(x["process_id"], x["num_processes"]) for x in connections] == [(5, 8)]
+
+
+@pytest.mark.parametrize("call", [dj.Workers, dj.initialize])
+@pytest.mark.parametrize("variables", INCOMPLETE)
+def test_a_task_that_cannot_find_the_others_raises(
+    variables, call, started, monkeypatch
+):
+    monkeypatch.setattr(_environment, "detect_cluster", lambda *found: found[:4])
+    connections = started(variables)
+    remedy = "To run it alone, set DECENTRAL_JAX_NUM_PROCESSES=1"
+    with pytest.raises(ValueError, match=remedy):
+        call()
+    for name in OURS:
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("DECENTRAL_JAX_NUM_PROCESSES", "1")
+    call()
+    assert not connections
+
+
+@pytest.mark.parametrize("variables", COMPLETE + INCOMPLETE)
+def test_one_process_of_several_does_not_train_alone(variables, started):
+    started(variables, has_computed=True)
+    with pytest.raises(RuntimeError, match=r"would train alone: call dj\.initialize"):
+        dj.Workers(8)
+    assert dj.Workers(8, devices=jax.local_devices()).num_workers == 8
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        # The shell of salloc.
+        SLURM | {"SLURM_STEP_NUM_TASKS": "1", "SLURM_PROCID": "0"},
+        SLURM | {"DECENTRAL_JAX_PEER": "5"},
+        OPEN_MPI | {"DECENTRAL_JAX_PEER": "5", "JAX_COORDINATOR_ADDRESS": ""},
+    ],
+)
+def test_a_job_of_its_own_waits_for_nobody(variables, started):
+    connections = started(variables)
+    dj.Workers(8)
+    dj.initialize()
+    assert not connections
+
+
+def test_the_launchers_sites_are_jobs_of_their_own_within_a_task(started, monkeypatch):
+    connections = started(SLURM | OURS)
+    monkeypatch.setattr(os, "environ", _environment.environment_alone(1, 2, 1))
+    dj.initialize()
+    assert not connections
+
+
+def test_a_peer_under_srun_may_have_workers_of_its_own(started):
+    connections = started(SLURM, has_computed=True)
+    with dj.peers.Peer(np.zeros(2), **ALONE):
+        dj.Workers(8)
+    assert not connections

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.usefixtures("repository_on_path")
 def test_what_jax_would_decide_otherwise(capfd, monkeypatch, tmp_path):
     """Who ends on SIGTERM, when to abort, and where the collectives listen."""
     program = """
-import os, signal
+import logging, os, signal
 import jax
 from jax._src import lib
 import decentral_jax as dj
@@ -27,6 +27,8 @@ def shown(fn, *names):
         return fn(**options)
     return call
 
+logging.basicConfig()
+logging.getLogger("decentral_jax").setLevel("INFO")
 gloo = "make_gloo_tcp_collectives"
 setattr(lib._jax, gloo, shown(getattr(lib._jax, gloo), "hostname"))
 join = shown(jax.distributed.initialize, "heartbeat_timeout_seconds")
