@@ -84,8 +84,7 @@ def main() -> None:
     parser.add_argument("--join", action="store_true", help="find others by an address")
     parser.add_argument("--routers", type=int, default=0, help="peers behind routers")
     options = parser.parse_args()
-    if options.join:
-        os.environ[KEY] = secrets.token_hex(32)
+    os.environ[KEY] = secrets.token_hex(32)
     with Hosts(options.hosts) as hosts, tempfile.TemporaryDirectory() as cache:
         names = map(hosts.name, range(hosts.number))
         with started(hosts, sys.executable, HOST, *names) as group:

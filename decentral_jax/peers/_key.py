@@ -28,7 +28,7 @@ def key_pair() -> KeyPair | None:
     if not re.fullmatch(r"\s*[0-9a-fA-F]{64}\s*", text):
         raise ValueError(
             f"{KEY} must be 64 hexadecimal digits, which python -m decentral_jax.peers "
-            "key prints. To send messages without encryption, do not set it."
+            "key prints."
         )
     import zmq  # pyright: ignore[reportMissingImports]
     from zmq.utils import z85  # pyright: ignore[reportMissingImports]

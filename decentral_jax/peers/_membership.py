@@ -56,6 +56,17 @@ class Listed:
     def keeps(self, peer: int) -> bool:
         return True
 
+    def objection(self, member: Member) -> str:
+        # A leftover of an earlier run still dials the addresses of its old neighbors.
+        listed = self.members.get(member.peer, member).address
+        if member.address == listed:
+            return ""
+        return (
+            f"says that it is peer {member.peer} at {member.address}, which this run "
+            f"has at {listed}: end it if it is left of another run, or give all peers "
+            "the same list of addresses"
+        )
+
     def take(self, event: RouteEvent, routes: Routes, now: float) -> None:
         if isinstance(event, Connected | Disconnected) and event.peer in self.members:
             self.changes.append((event.peer, isinstance(event, Connected)))
@@ -124,6 +135,10 @@ class Joined:
 
     def keeps(self, peer: int) -> bool:
         return peer == self.own.relay
+
+    def objection(self, member: Member) -> str:
+        """Returns none: whoever has the key belongs to the run."""
+        return ""
 
     def move(self, listening: str) -> None:
         """Notes that this machine has another address."""

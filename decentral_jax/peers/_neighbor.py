@@ -8,7 +8,6 @@ Messages may get lost. The receiver therefore repeats its request until the answ
 complete, and asks anew if a piece is missing.
 """
 
-import logging
 import math
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -25,6 +24,7 @@ from decentral_jax.peers._transfers import (
     Snapshot,
     Upload,
 )
+from decentral_jax.peers._warnings import warn_of_refusal
 from decentral_jax.peers._wire import (
     Ack,
     Answer,
@@ -37,8 +37,6 @@ from decentral_jax.peers._wire import (
     Request,
     Status,
 )
-
-logger = logging.getLogger(__package__)
 
 REPEAT = 1.0  # seconds after which a request or a question is sent again
 # Seconds between two pieces of a model that do not count as silence.
@@ -177,7 +175,7 @@ class Neighbor:
         if download is None or piece.number != download.request.number:
             return None
         if problem := download.problem_with(piece, self._layout):
-            logger.warning("continuing without peer %d: %s", self.index, problem)
+            warn_of_refusal(f"peer {self.index}", problem)
             self.refuse()
             return None
         if download.answer is None:

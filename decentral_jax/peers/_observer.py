@@ -38,6 +38,9 @@ class Observer:
     def keeps(self, peer: int) -> bool:
         return True
 
+    def objection(self, member: Member) -> str:
+        return ""
+
     def states(self, seconds: float) -> dict[int, State | None]:
         """Asks all peers at the same time, and waits for some seconds at most.
 

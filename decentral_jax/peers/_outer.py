@@ -15,6 +15,22 @@ from decentral_jax.peers._models import array_types, name_of
 from decentral_jax.peers._rule import OuterState, Rule, is_finite
 from decentral_jax.peers._transfers import Arrays, Layout
 
+# With a compressor and outer momentum, mixing matrices need eigenvalues of at least
+# this: the public copies lag, and momentum amplifies what that makes peers overshoot.
+LEAST_EIGENVALUE = 0.5
+
+
+def check_slow_mixing(matrices: Sequence[np.ndarray]) -> None:
+    """Raises for matrices that do not go with a compressor and outer momentum."""
+    least = np.linalg.eigvalsh(np.array(matrices)).min()
+    if least < LEAST_EIGENVALUE - 1e-6:
+        kappa = np.floor(100 * (1 - LEAST_EIGENVALUE) / (1 - least) + 1e-6) / 100
+        raise ValueError(
+            "topology mixes too fast for a compressor with momentum in outer, so that "
+            f"models may end worse than one machine's: pass topology.lazy({kappa:g}), "
+            "or less for stronger compression than sign()."
+        )
+
 
 class Outer:
     """Turns local steps into a model to offer, and a mean into the next common model.

@@ -22,13 +22,14 @@ from decentral_jax.compression import Codec
 from decentral_jax.peers import _last_model, _places, _warnings
 from decentral_jax.peers._last_model import Mean
 from decentral_jax.peers._models import Models, Packed, digest_of
-from decentral_jax.peers._outer import Outer
+from decentral_jax.peers._outer import Outer, check_slow_mixing
 from decentral_jax.peers._protocol import Adopt, Exchange, Mix, Patience, Protocol
 from decentral_jax.peers._records import Heard, Record
 from decentral_jax.peers._rule import OuterState, Rule, graph_of, is_finite
 from decentral_jax.peers._schedule import Pairs, weight_factors
 from decentral_jax.peers._transfers import Arrays, Held, Snapshot
 from decentral_jax.peers._wire import Kind, Phase
+from decentral_jax.processes._agreement import declare_independent
 from decentral_jax.processes._environment import returns_too_late
 from decentral_jax.topology import AnyTopology
 
@@ -48,11 +49,11 @@ class Peer:
     `peer.finish(params)` returns the mean of the peers' models.
 
     If a peer fails, the others continue. A peer that starts late, restarts, or falls
-    behind copies a neighbor's model and step. If the environment variable
-    `DECENTRAL_JAX_KEY` holds a secret key, the peer encrypts its messages, and answers
-    only peers with the same key. :doc:`/peers` has a whole program, and
-    :doc:`/reference/peers_protocol` has the rules for waiting and restarts, and the
-    equations with `compressor` and `outer`.
+    behind copies a neighbor's model and step. Beyond the loopback interface, peers need
+    a secret key in the environment variable `DECENTRAL_JAX_KEY`. They encrypt their
+    messages with it, and answer only peers with the same key. :doc:`/peers` has a whole
+    program, and :doc:`/reference/peers_protocol` has the rules for waiting and
+    restarts, and the equations with `compressor` and `outer`.
 
     Args:
       params: Initial parameters, a pytree of floating-point arrays. The arrays may be
@@ -64,12 +65,12 @@ class Peer:
         may be negative.
       index: Position of this peer in `addresses`, counted from 0. The default is the
         value of the environment variable `DECENTRAL_JAX_PEER`.
-      addresses: Host and port of each peer, such as "127.0.0.1:7000". The default is
-        the comma-separated list in the environment variable `DECENTRAL_JAX_PEERS`.
+      addresses: Host and port of each peer, such as "127.0.0.1:7000". All peers need
+        the same list. The default is the comma-separated list in the environment
+        variable `DECENTRAL_JAX_PEERS`.
       bind: Host and port to listen on, if they differ from the address at which other
         peers reach this peer. With `join`, `bind=""` opens no port, and the peer only
-        makes outgoing connections. Without `join`, `bind=""` logs a warning, and the
-        peer opens its port anyway.
+        makes outgoing connections.
       staleness: Number of steps by which a neighbor's model may be out of date. With 0,
         the peer waits for the models of the current step. With None, it does not wait,
         and uses the latest model that has arrived from each connected neighbor.
@@ -122,6 +123,8 @@ class Peer:
       ValueError: If `index` or `addresses` does not fit the topology, or if the
         constructor finds a neighbor with a different model structure, topology, or
         compressor.
+      ValueError: If the peer has no key, but uses `join` or an address beyond loopback.
+      ValueError: If the topology mixes too fast for `compressor` and `outer`.
       ValueError: If you combine `join` with `topology`, `index`, `addresses`,
         `compressor`, or a `staleness` other than 0.
 
@@ -180,6 +183,7 @@ class Peer:
         else:
             self._schedule = Pairs()
             place = _places.joining(join, bind, announce)
+        declare_independent()
         self.index = place.index
         self.params = params
         self.step = 0
@@ -195,7 +199,7 @@ class Peer:
         )
         self._models = Models(exchanged, rule, self.index, matrices)
         if compressor is not None and self._outer and self._outer.has_momentum:
-            _warnings.warn_if_mixing_is_fast(matrices)
+            check_slow_mixing(matrices)
         self._record = None if record is None else Record(Path(record), self.index)
         self._warnings = _warnings.Warnings(self.index)
         # Whether the first model that it offers may equal those of its neighbors.
@@ -402,8 +406,7 @@ class Peer:
             self.params = self._adopt(decision, lambda: self.params, during=None)
         with self._transport.protocol() as protocol:
             if seeds and not protocol.ever_connected:
-                own = self._transport.node.membership.own.address
-                _warnings.warn_of_nobody(own, seeds, self._transport.turned_away)
+                self._warn_of_no_answer(seeds)
 
     def _check_open(self) -> None:
         if self._has_finished or self._transport.node.protocol.phase is Phase.CLOSING:
@@ -542,10 +545,13 @@ class Peer:
             unreached = self._unreached - protocol.ever_connected
         self._unreached = set()
         if unreached:
-            transport = self._transport
-            _warnings.warn_of_unreached(
-                self.index, transport.listening, unreached, transport.turned_away
-            )
+            self._warn_of_no_answer([f"peer {j}" for j in sorted(unreached)])
+
+    def _warn_of_no_answer(self, others: Sequence[str]) -> None:
+        transport = self._transport
+        _warnings.warn_of_unreached(
+            self.index, transport.listening, others, transport.turned_away
+        )
 
 
 class Pending:

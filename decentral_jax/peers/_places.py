@@ -1,6 +1,5 @@
 """A peer's number and addresses, from its arguments and from the environment."""
 
-import logging
 import operator
 import random
 from collections.abc import Mapping, Sequence
@@ -18,11 +17,10 @@ from decentral_jax.processes._environment import (
     peer_addresses,
     peer_index,
 )
+from decentral_jax.processes._rendezvous import is_loopback
 
 if TYPE_CHECKING:
     from decentral_jax.peers._transport import Transport
-
-logger = logging.getLogger(__name__)
 
 
 class Place(NamedTuple):
@@ -72,15 +70,26 @@ def listed(
             f"{len(addresses) - 1}, got {index}: pass it, or set {PEER}."
         )
     if bind == "":
-        # Not an error: in released versions, an empty `bind` stands for the default.
-        logger.warning(
-            'peer %d opens a port for its address %s, although bind="": only a peer '
-            "with join can do without a port. Pass join, or leave bind out",
-            index,
-            addresses[index],
+        raise ValueError(
+            'bind must not be "" without join, because a peer of a list needs a port: '
+            "leave bind out, or pass join."
         )
+    bind = _checked("bind", bind)
     neighbors = {j: addresses[j] for j in graph.neighbors(index)}
-    return Place(index, _checked("bind", bind), addresses[index], neighbors, ())
+    _check_key([bind or addresses[index], *neighbors.values()])
+    return Place(index, bind, addresses[index], neighbors, ())
+
+
+def _check_key(addresses: Sequence[str]) -> None:
+    """Raises if a peer without a key would listen or connect beyond loopback."""
+    outside = [x for x in addresses if not is_loopback(host_and_port(x, "address")[0])]
+    if outside and key_pair() is None:
+        raise ValueError(
+            f"peers need a key for {outside[0]}, which is not a loopback address, or "
+            "anybody on the network could read and replace their models: on all "
+            f"machines, set {KEY} to what one call of python -m decentral_jax.peers "
+            "key prints."
+        )
 
 
 def joining(join: str | Sequence[str], bind: str | None, announce: str | None) -> Place:

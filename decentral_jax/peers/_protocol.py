@@ -11,7 +11,6 @@ answers, for whom it waits, and when it adopts a neighbor's model instead.
 """
 
 import itertools
-import logging
 import math
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
@@ -20,6 +19,7 @@ from decentral_jax._core.wording import printable
 from decentral_jax.peers._neighbor import REPEAT, STALL, Neighbor, Want
 from decentral_jax.peers._schedule import LAST, Graph, Schedule
 from decentral_jax.peers._transfers import Download, Held, Layout, Offers, Snapshot
+from decentral_jax.peers._warnings import warn_of_refusal
 from decentral_jax.peers._wire import (
     Ack,
     Cancel,
@@ -30,8 +30,6 @@ from decentral_jax.peers._wire import (
     Request,
     Status,
 )
-
-logger = logging.getLogger(__package__)
 
 # Which phase may follow which, and why. Each may also end in CLOSING or FAILED.
 TRANSITIONS = {
@@ -670,7 +668,7 @@ class Protocol:
         if phase is Phase.MEETING:
             self.fail(ValueError(f"{problem}."), now)
         elif not neighbor.is_refused:
-            logger.warning("peer %d continues, but %s", self.index, problem)
+            warn_of_refusal(f"a neighbor of peer {self.index}", problem)
         neighbor.refuse()
 
     def _add_neighbor(self, peer: int) -> None:

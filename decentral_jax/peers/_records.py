@@ -106,12 +106,13 @@ class Record:
             # Write whole lines at once, so that no kill leaves half a line.
             self._file.write(line)
         except (OSError, ValueError) as error:
+            self._give_up(f"ends before step {heard.step}", error)
+
+    def _give_up(self, how: str, error: Exception) -> None:
+        if not self._lost:
             self._lost = True
             logger.warning(
-                "training continues, but the record %s ends before step %d: %s",
-                self._path,
-                heard.step,
-                error,
+                "training continues, but the record %s %s: %s", self._path, how, error
             )
 
     def _keep(self, step: int | None) -> None:
@@ -137,8 +138,7 @@ class Record:
             elif begins and not self._lost:
                 self._keep(0)
         except OSError as error:
-            if not self._lost:
-                logger.warning("the record %s lacks its end: %s", self._path, error)
+            self._give_up("lacks its end", error)
 
 
 def _line(value: object) -> str:

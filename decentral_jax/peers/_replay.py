@@ -208,10 +208,10 @@ def _begun(state: ReplayState, params: optax.Params) -> dict[str, Any]:
     """Returns the states, which begin at the parameters of the first step."""
     states = dict(cast(dict[str, Any], state.inner))
     if "public" in states:
-        states["public"] = starting_copy(states["public"], params, state.count, None)
+        states["public"] = starting_copy(states["public"], params, state.count)
     if "outer" in states:
         start, outer_state = states["outer"]
-        states["outer"] = starting_copy(start, params, state.count, None), outer_state
+        states["outer"] = starting_copy(start, params, state.count), outer_state
     return states
 
 

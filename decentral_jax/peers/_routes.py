@@ -8,7 +8,6 @@ Like `_protocol`, this module takes events and the time. `Wires` does the rest.
 """
 
 import dataclasses
-import logging
 import math
 import typing
 from collections.abc import Hashable, Sequence
@@ -16,6 +15,7 @@ from typing import NamedTuple
 
 from decentral_jax._core.wording import printable
 from decentral_jax.peers import _wire
+from decentral_jax.peers._warnings import warn_of_refusal
 from decentral_jax.peers._wire import (
     Data,
     Envelope,
@@ -25,8 +25,6 @@ from decentral_jax.peers._wire import (
     OtherVersionError,
     Unreachable,
 )
-
-logger = logging.getLogger(__package__)
 
 IDLE = 5.0  # seconds for which a dialed connection stays open after its last use
 IN_USE = 2.5  # seconds after its last use in which the loss of a connection matters
@@ -89,6 +87,10 @@ class Directory(typing.Protocol):
 
     def keeps(self, peer: int) -> bool:
         """Returns whether a connection to a peer stays open while it is idle."""
+        ...
+
+    def objection(self, member: Member) -> str:
+        """Returns why a peer that has dialed is not of this run, or ""."""
         ...
 
 
@@ -161,7 +163,7 @@ class Routes:
         self._greeted: dict[int, list[_Link]] = {}  # by peer, the oldest first
         self._relayed_by: dict[int, _Link] = {}  # by the sender of a message
         self._failed: dict[int, tuple[str, float]] = {}  # address and time of a dial
-        self._versions: set[str] = set()  # of which it has warned
+        self._refusals: set[str] = set()  # the reasons of which it has warned
 
     @property
     def is_searching(self) -> bool:
@@ -311,10 +313,13 @@ class Routes:
             refusal = Envelope(own, None, Unreachable(receiver))
             self._transmit(source, _wire.encode(refusal), now)
 
+    def _warn(self, host: str, problem: str) -> None:
+        if problem not in self._refusals and len(self._refusals) < 10:
+            self._refusals.add(problem)
+            warn_of_refusal(f"a peer at {printable(host)}", f"it {printable(problem)}")
+
     def _refuse_version(self, link: _Link, host: str, problem: str) -> None:
-        if problem not in self._versions and len(self._versions) < 10:
-            self._versions.add(problem)
-            logger.warning("refusing a peer at %s, which %s", printable(host), problem)
+        self._warn(host, problem)
         if not link.address:
             self._greet(link, seen_host=host)  # which tells it this peer's version
 
@@ -324,6 +329,9 @@ class Routes:
         own = self._directory.own.peer
         peer = hello.member.peer
         if not link.address:
+            if problem := self._directory.objection(hello.member):
+                self._warn(host, problem)
+                return
             self._greet(link, seen_host=host)
         # A machine may have the address that another one had before, or its own.
         if peer == own or link.peer not in (None, peer) or receiver not in (None, own):

@@ -8,7 +8,6 @@ import contextlib
 import dataclasses
 import functools
 import heapq
-import logging
 import math
 import queue
 import threading
@@ -19,7 +18,8 @@ from typing import Any
 from decentral_jax.peers import _addresses
 from decentral_jax.peers._key import key_pair, protect_client, protect_server
 from decentral_jax.peers._routes import Arrived, Closed, Connection, Opened, WireEvent
-from decentral_jax.peers._wire import FRAME, VERSION, Data
+from decentral_jax.peers._warnings import warn_of_refusal
+from decentral_jax.peers._wire import FRAME, Data
 from decentral_jax.processes._environment import KEY
 
 try:
@@ -29,8 +29,6 @@ except ImportError as error:
     raise ImportError(
         'peers need pyzmq: run pip install "decentral_jax[peers]".'
     ) from error
-
-logger = logging.getLogger(__package__)
 
 SILENCE = 5.0  # seconds without a whole frame, after which a connection is dead
 BATCH = 64  # messages that one socket gives before the others have their turn
@@ -297,12 +295,8 @@ class Sockets:
                 "same one"
             )
         else:
-            problem = (
-                f"only others have a {KEY}, or they speak version 1 of the peers' "
-                f"protocol, and this peer version {VERSION}: start all peers with the "
-                "same key, and the same version of decentral_jax"
-            )
-        logger.warning("peer %d refuses a connection, because %s", self._index, problem)
+            problem = f"only others have a {KEY}: start all peers with the same one"
+        warn_of_refusal(f"a connection of peer {self._index}", problem)
 
 
 def _messages(socket: Any, count: int | None) -> Iterator[list[Any]]:

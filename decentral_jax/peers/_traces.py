@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-# Pickles of the first release look for `Heard` in this module.
+# A pickle may name `Heard` as a class of this module.
 from decentral_jax.peers._records import Heard, read
 from decentral_jax.peers._schedule import FOUND
 

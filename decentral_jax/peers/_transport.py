@@ -6,21 +6,21 @@ import math
 import random
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Self
 
-from decentral_jax.peers._addresses import own_host
+from decentral_jax.peers._addresses import own_host, resolve
 from decentral_jax.peers._membership import Joined, Listed, Membership
 from decentral_jax.peers._node import Node
 from decentral_jax.peers._protocol import Adopt, Exchange, Mix, Patience, Protocol, Wait
 from decentral_jax.peers._sockets import Sockets, zmq
 from decentral_jax.peers._wire import Phase
-from decentral_jax.processes._environment import KEY, address, host_and_port
+from decentral_jax.processes._environment import address, host_and_port
+from decentral_jax.processes._rendezvous import is_loopback, local_host
 
 TICK = 0.1  # seconds
 MOVE_CHECK = 1.0  # seconds between two looks whether this machine's address has changed
 LINGER = 1.0  # seconds for the last messages, at most
-NOT_HERE = errno.EADDRNOTAVAIL, errno.ENODEV  # of an address to listen on
 
 
 class Transport:
@@ -55,10 +55,19 @@ class Transport:
         with _sockets_of(protocol) as sockets:
             own = bind or addresses[protocol.index]
             ipv6 = own.startswith("*") and any("[" in x for x in addresses.values())
+            listening = ""
             try:
-                listening = sockets.listen(own, ipv6=ipv6)
+                for place in [bind] if bind else _places_for(own, addresses.values()):
+                    listening = sockets.listen(place, ipv6=ipv6)
             except zmq.ZMQError as error:
-                listening = _listen_behind_router(sockets, own, bind, error)
+                if error.errno != errno.EADDRINUSE:
+                    raise
+                raise zmq.ZMQError(
+                    error.errno,
+                    f"{own} is in use: if a peer of an earlier run is left there, end "
+                    "it, and start all peers of this run again, because they may have "
+                    "copied its model. Otherwise, choose another port.",
+                ) from error
             return cls(protocol, Listed(protocol.index, addresses), sockets, listening)
 
     @classmethod
@@ -183,24 +192,30 @@ def _sockets_of(protocol: Protocol) -> Iterator[Sockets]:
         raise
 
 
-def _listen_behind_router(
-    sockets: Sockets, own: str, bind: str | None, error: zmq.ZMQError
-) -> str:
-    """Listens at the port of a listed address that is not one of this machine.
+def _places_for(own: str, listed: Iterable[str]) -> list[str]:
+    """Returns where to listen for those who dial this peer's address in the list.
 
-    It is a host name, or a router maps it to a private address. Without a key, a peer
-    opens no port at an address that its user has not named.
+    A router may map that to a private address, and many machines resolve their own name
+    to a loopback address. The peer then takes the address from which it reaches others.
     """
-    _, port = host_and_port(own, "an address")
-    if error.errno not in NOT_HERE or bind:
-        raise error
-    if sockets.key is None:
-        raise zmq.ZMQError(
-            error.errno,
-            f"{own} is not an IP address of this machine: check the number of this "
-            f"peer. If it is right, pass bind='0.0.0.0:{port}', or set {KEY}.",
-        ) from error
-    return sockets.listen(f"{'[::]' if '[' in own else '0.0.0.0'}:{port}")
+    name, port = host_and_port(own, "an address")
+    if host := local_host(name):
+        return [address(host, port)]
+    places = []
+    with contextlib.suppress(OSError):
+        if is_loopback(host_and_port(numeric := resolve(own), "an address")[0]):
+            places.append(numeric)  # for peers on the same machine
+    for target in own, *listed:
+        with contextlib.suppress(OSError):
+            if not is_loopback(host := own_host(target)):
+                return [*places, address(host, port)]
+    if not places:
+        raise ValueError(
+            f"{own} is not an address of this machine, which has no route to it: check "
+            "the number of this peer. If it is right, pass bind, with an IP address of "
+            f"this machine and the port {port}."
+        )
+    return places
 
 
 def _listen_near(sockets: Sockets, seeds: Sequence[str]) -> str:

@@ -2,17 +2,11 @@
 
 import logging
 from collections import Counter
-from collections.abc import Collection, Sequence
-
-import numpy as np
+from collections.abc import Collection
 
 from decentral_jax.processes._environment import KEY
 
 logger = logging.getLogger(__name__)
-
-# With a compressor and outer momentum, mixing matrices need eigenvalues of at least
-# this: the public copies lag, and momentum amplifies what that makes peers overshoot.
-LEAST_EIGENVALUE = 0.5
 
 
 class Warnings:
@@ -53,49 +47,26 @@ class Warnings:
         self._was_finite = is_finite
 
 
-def _hint_at_key(addresses: Collection[str]) -> str:
-    if not addresses:
-        return ""
-    return (
-        f"; {', '.join(sorted(addresses))} ends each connection, as a peer with "
-        f"another {KEY} does"
-    )
-
-
-def warn_of_nobody(
-    own_address: str, seeds: Sequence[str], turned_away: Collection[str]
-) -> None:
-    """Warns that a peer that joins has found no other one."""
-    logger.warning(
-        "peer at %s trains alone, because nobody answers at %s%s",
-        own_address or "no address",
-        ", ".join(seeds),
-        _hint_at_key(turned_away),
-    )
+def warn_of_refusal(who: str, reason: str) -> None:
+    """Warns that a peer trains without another one, which does not fit its run."""
+    logger.warning("continuing without %s: %s", who, reason)
 
 
 def warn_of_unreached(
-    index: int, listening: str, unreached: Collection[int], turned_away: Collection[str]
+    index: int, listening: str, others: Collection[str], turned_away: Collection[str]
 ) -> None:
-    """Warns of listed neighbors without any connection since the start."""
-    logger.warning(
-        "peer %d, which listens on %s, has never had a connection to %s: if others "
-        "cannot reach that address, pass bind, such as bind='0.0.0.0:7000'%s",
-        index,
-        listening,
-        ", ".join(f"peer {j}" for j in sorted(unreached)),
-        _hint_at_key(turned_away),
-    )
-
-
-def warn_if_mixing_is_fast(matrices: Sequence[np.ndarray]) -> None:
-    """Warns of matrices that do not go with a compressor and outer momentum."""
-    least = np.linalg.eigvalsh(np.array(matrices)).min()
-    if least < LEAST_EIGENVALUE - 1e-6:
-        kappa = np.floor(100 * (1 - LEAST_EIGENVALUE) / (1 - least) + 1e-6) / 100
-        logger.warning(
-            "with a compressor and momentum in outer, this topology mixes too fast, "
-            "and models may end worse than one machine's: pass topology.lazy(%g), or "
-            "less for stronger compression than sign()",
-            kappa,
+    """Warns of listed neighbors, or of the addresses of `join`, that never answered."""
+    remedy = "check that they run, and that one side can reach the other's address"
+    if turned_away:
+        remedy = (
+            f"{', '.join(sorted(turned_away))} ends each connection, as a peer with "
+            f"another {KEY} does"
         )
+    logger.warning(
+        "peer %d, which listens on %s, has never had a connection to %s, and trains "
+        "without them: %s",
+        index,
+        listening or "no address",
+        ", ".join(others),
+        remedy,
+    )

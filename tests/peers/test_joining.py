@@ -159,7 +159,7 @@ def test_a_peer_that_finds_nobody_says_so(caplog, options, expected):
     with joined("first.example:7000", meet=0.1, **options) as peer:
         assert peer.address == expected
         np.testing.assert_array_equal(peer.start(peer.params).mixed(), 0)
-    assert f"peer at {expected} trains alone, because nobody answers" in caplog.text
+    assert "has never had a connection to first.example:7000" in caplog.text
 
 
 def test_where_announce_makes_no_sense():
@@ -169,11 +169,9 @@ def test_where_announce_makes_no_sense():
         joined("127.0.0.1:1", announce="gate.example:80", bind="")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("bind", ["", None])
-def test_a_listed_peer_warns_that_it_opens_a_port_despite_bind(caplog, bind):
-    dj.peers.Peer(np.zeros(2), bind=bind, **ALONE).close()
-    assert ("opens a port" in caplog.text) == (bind == "")
+def test_a_listed_peer_cannot_do_without_a_port():
+    with pytest.raises(ValueError, match='bind must not be "" without join'):
+        dj.peers.Peer(np.zeros(2), bind="", **ALONE)
 
 
 @pytest.mark.slow

@@ -60,12 +60,15 @@ def test_an_eavesdropper_reads_nothing_with_a_key(monkeypatch, name):
     """Only one of the peers reaches the other, and that is enough for both."""
     set_key(monkeypatch, name)
     addresses, heard = launch._free_addresses(3), []
-    given = {"index": 0, "addresses": [addresses[0], addresses[2]], "meet": 0.0}
-    with dj.peers.Peer(MODEL, PAIR, **given) as first:
-        seen = [eavesdropped(addresses[0], heard), addresses[1]]
-        with dj.peers.Peer(MODEL, PAIR, index=1, addresses=seen) as second:
-            for pending in first.start(MODEL), second.start(0 * MODEL):
-                np.testing.assert_allclose(pending.mixed(), MODEL / 2)
+    # Nobody listens at the second peer's address.
+    seen = [eavesdropped(addresses[0], heard), addresses[2]]
+    given = {"topology": PAIR, "addresses": seen}
+    with (
+        dj.peers.Peer(MODEL, index=0, bind=addresses[0], meet=0.0, **given) as first,
+        dj.peers.Peer(MODEL, index=1, bind=addresses[1], **given) as second,
+    ):
+        for pending in first.start(MODEL), second.start(0 * MODEL):
+            np.testing.assert_allclose(pending.mixed(), MODEL / 2)
     text = b"".join(heard)
     assert len(text) > 2 * MODEL.nbytes
     assert [word in text for word in (MARK, b"Request")] == [name == "none"] * 2
@@ -142,7 +145,7 @@ def test_peers_with_other_keys_say_so(monkeypatch, caplog, names, reasons):
     """They exchange models as soon as the keys are the same."""
     addresses = launch._free_addresses(2)
     expected = [
-        f"peer {i} refuses a connection, because {reason} {KEY}"
+        f"without a connection of peer {i}: {reason} {KEY}"
         for i, reason in enumerate(reasons)
     ]
 

@@ -7,7 +7,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import zmq
 
 import decentral_jax as dj
 from decentral_jax.peers import _transfers
@@ -104,17 +103,3 @@ def test_one_last_model(topology, caplog):
     assert len({x.tobytes() for x in found}) == 1
     np.testing.assert_allclose(found[0], TARGETS.mean(0), atol=1e-6)
     assert not caplog.records
-
-
-def test_with_a_key_a_peer_listens_behind_its_public_address(board, monkeypatch):
-    """It does not override `bind`, nor take another port if its own is in use."""
-    monkeypatch.setenv("DECENTRAL_JAX_KEY", "1a" * 32)
-    given = ALONE | {"addresses": ["192.0.2.1:7000"]}
-    with dj.peers.Peer(jnp.zeros(2), **given) as peer:
-        assert (peer.address, [*board.listeners]) == (
-            "192.0.2.1:7000",
-            ["127.0.0.1:7000"],
-        )
-        for options in {"bind": "192.0.2.1:7001"}, {"addresses": ["127.0.0.1:7000"]}:
-            with pytest.raises(zmq.ZMQError):
-                dj.peers.Peer(jnp.zeros(2), **given | options)

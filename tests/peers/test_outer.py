@@ -377,11 +377,11 @@ def test_a_newcomer_gets_the_model_and_the_momentum(other):
         (COMPLETE, optax.sgd(optax.constant_schedule(1.0)), None),
     ],
 )
-def test_fast_mixing_of_compressed_changes_gets_a_warning(
-    topology, outer, kappa, caplog
-):
+def test_fast_mixing_of_compressed_changes_is_refused(topology, outer, kappa):
     given = {"index": 0, "addresses": new_addresses(N), "meet": 0.0, "outer": outer}
     codec = dj.compression.sign()
+    if kappa:
+        with pytest.raises(ValueError, match=rf"pass topology\.lazy\({kappa}\)"):
+            dj.peers.Peer(jnp.zeros(2), topology, compressor=codec, **given)
+        topology = topology.lazy(float(kappa))
     dj.peers.Peer(jnp.zeros(2), topology, compressor=codec, **given).close()
-    assert len(caplog.records) == bool(kappa)
-    assert not kappa or f"pass topology.lazy({kappa})" in caplog.text

@@ -319,7 +319,7 @@ def test_of_two_models_only_the_new_one_is_wrong(caplog):
     world.names[2] = "other"
     with pytest.raises(ValueError, match="trains a different model, model, instead of"):
         world.play()
-    assert "continues, but peer 2 trains a different model" in caplog.text
+    assert ": peer 2 trains a different model" in caplog.text
 
 
 def test_a_peer_in_its_first_local_steps_is_not_new():

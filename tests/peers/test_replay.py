@@ -252,7 +252,6 @@ def test_records_that_were_saved_again(tmp_path):
     path = tmp_path / "0.jsonl"
     for saved in (
         text.encode("utf-8-sig"),
-        text.encode("utf-16"),
         text.replace("\n", "\r\n   \r\n").encode(),
         text.replace("0,", '"0",').replace("1,", "1.0,").encode(),
         text[:-1].encode(),

@@ -266,6 +266,7 @@ def test_a_slow_name_delays_nobody(monkeypatch):
         return look_up(host.replace("near.test", "127.0.0.1"), port, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", slowly)
+    monkeypatch.setenv("DECENTRAL_JAX_KEY", "1a" * 32)
     assert _addresses.resolve("six.test:80") == "[::1]:80"
     names = [x.replace("127.0.0.1", "near.test") for x in addresses] + ["absent.test:1"]
 
@@ -280,13 +281,6 @@ def test_a_slow_name_delays_nobody(monkeypatch):
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(run, range(2)))
     is_over.set()
-
-
-@pytest.mark.slow
-def test_an_address_of_another_machine_needs_bind_or_a_key():
-    given = ALONE | {"addresses": ["192.0.2.1:7000"]}
-    with pytest.raises(zmq.ZMQError, match=r"pass bind='0\.0\.0\.0:7000', or set"):
-        dj.peers.Peer(jnp.zeros(2), **given)
 
 
 FIRST_FRAMES = """
