@@ -1,10 +1,8 @@
 """URLs that have been mistaken for paths, or the other way around."""
 
-import logging
 import re
-from pathlib import Path
 
-logger = logging.getLogger("decentral_jax")
+from decentral_jax._core.redaction import check_no_keys, redacted_address
 
 # `Path` merges the two slashes of a URL, and may put a folder in front of it.
 _SHORTENED = re.compile(
@@ -19,17 +17,13 @@ def cut_at_delimiter(url: str) -> tuple[str, str]:
 
 
 def check_not_url(name: str, path: str) -> None:
-    """Raises for a path such as "s3:/a/b" or "/home/s3:/a/b".
-
-    If that local folder has files already, it must still open, so this only warns.
-    """
+    """Raises for a path such as "s3:/a/b" or "/home/s3:/a/b"."""
+    check_no_keys(name, path)
     if not (found := _SHORTENED.search(path)):
         return
     url = f"{found[1]}://{'/' * (found[1] == 'file')}{found[2]}"
-    message = (
-        f"{name}={path!r} is a URL that has lost a slash, as it does in pathlib.Path, "
-        f"and so names a local folder: pass the string {url!r}, or rename the folder."
+    raise ValueError(
+        f"{name}={redacted_address(path)!r} is a URL that has lost a slash, as it does "
+        "in pathlib.Path, and so names a local folder: pass the string "
+        f"{redacted_address(url)!r}, or rename the folder."
     )
-    if not any(Path(path).expanduser().glob("*")):
-        raise ValueError(message)
-    logger.warning("%s", message)
