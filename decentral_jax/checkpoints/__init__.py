@@ -3,7 +3,8 @@
 Orbax writes and reads the arrays. The module adds three things:
 
 - A checkpoint is restored only if all its files are exactly as they were written.
-- An old checkpoint is deleted only after a newer one is complete.
+- An old checkpoint is deleted only after a newer one is complete, and never if it is
+  the last one before a divergence.
 - A run can resume on other devices, or with a different number of workers.
 
 :doc:`/training` has a program that saves and resumes, and :doc:`/reference/checkpoints`

@@ -4,7 +4,7 @@ import dataclasses
 import functools
 import math
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -55,20 +55,47 @@ def to_write(leaves: Sequence[Any], axes: int) -> list[Any]:
     These are usually frozen weights. The worker axes of the copy have size 1.
     """
     arrays = list(map(writable, leaves))
-    digests = [_digests(x, axes) for x in arrays]
-    return [
-        x if digest is None or np.ptp(digest, 0).any() else _one(x, axes)
-        for x, digest in zip(arrays, jax.device_get(digests), strict=True)
+    shared = [
+        i
+        for i, x in enumerate(arrays)
+        if x.nbytes >= WORTHWHILE and math.prod(x.shape[:axes]) > 1
     ]
+    # Comparing the arrays themselves would send them over the network. Most differ
+    # already in their largest entries, which are much cheaper than digests.
+    for summary in _largest, _digest:
+        rows = jax.device_get([_summarized(summary, arrays[i], axes) for i in shared])
+        shared = [
+            i
+            for i, row in zip(shared, rows, strict=True)
+            if row is not None and not np.ptp(row, 0).any()
+        ]
+    for i in shared:
+        arrays[i] = _one(arrays[i], axes)
+    return arrays
 
 
-def _digests(x: Any, axes: int) -> jax.Array | None:
-    """Returns 64 bits per worker, or None for small arrays.
+def are_finite(leaves: Sequence[Any]) -> list[bool]:
+    """Returns for each array whether it is free of NaN and infinity, on all workers."""
 
-    Comparing the arrays themselves would send them over the network.
-    """
-    if x.nbytes < WORTHWHILE or math.prod(x.shape[:axes]) == 1:
-        return None
+    def check(x: Any) -> Any:
+        if not jnp.issubdtype(x.dtype, jnp.inexact):
+            return True
+        return _is_finite(x) if isinstance(x, jax.Array) else np.isfinite(x).all()
+
+    # The arrays need not be on the mesh that the caller has set.
+    with jax.set_mesh(None):
+        return list(map(bool, jax.device_get(list(map(check, leaves)))))
+
+
+@jax.jit
+def _is_finite(x: jax.Array) -> jax.Array:
+    # A sum is faster than a test of each entry, but it may overflow.
+    is_sum_finite = jnp.isfinite(x.sum())
+    return lax.cond(is_sum_finite, lambda: True, lambda: jnp.isfinite(x).all())
+
+
+def _summarized(summary: Callable[..., Any], x: Any, axes: int) -> jax.Array | None:
+    """Returns a row per worker in all processes, or None for an unknown sharding."""
     sharding = getattr(x, "sharding", None)
     if isinstance(sharding, NamedSharding):
         everywhere = NamedSharding(sharding.mesh, PartitionSpec())
@@ -76,10 +103,17 @@ def _digests(x: Any, axes: int) -> jax.Array | None:
         everywhere = sharding  # On the host, or on one device.
     else:
         return None
-    return jax.jit(_digest, static_argnums=1, out_shardings=everywhere)(x, axes)
+    return jax.jit(summary, static_argnums=1, out_shardings=everywhere)(x, axes)
+
+
+def _largest(x: jax.Array, axes: int) -> jax.Array:
+    """Returns the bits of each worker's largest entry, rounded to float32."""
+    largest = x.real.max(tuple(range(axes, x.ndim))).astype(jnp.float32)
+    return lax.bitcast_convert_type(largest, jnp.uint32).reshape(-1, 1)
 
 
 def _digest(x: jax.Array, axes: int) -> jax.Array:
+    """Returns 64 bits per worker."""
     if jnp.iscomplexobj(x):
         return jnp.concatenate([_digest(x.real, axes), _digest(x.imag, axes)], -1)
     if x.dtype == bool:

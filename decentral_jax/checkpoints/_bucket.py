@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from pathlib import PurePosixPath
 from typing import Any, Self
 
+from decentral_jax._core.redaction import redacted
+
 SCHEME = "gs://"
 
 
@@ -129,11 +131,11 @@ class BucketPath:
             with self._asking() as files:
                 # The account may have rights only below this path.
                 files.ls(f"{SCHEME}{bucket}", prefix="".join(f"{x}/" for x in names))
-        except FileNotFoundError as error:
+        except FileNotFoundError:
             raise BucketError(
                 f"the bucket {SCHEME}{bucket} does not exist: correct its name in "
                 f"{self}, or create it."
-            ) from error
+            ) from None
 
     def _children(self, names: list[str]) -> list[Self]:
         return sorted({self.of(name) for name in names} - {self})
@@ -153,5 +155,6 @@ class BucketPath:
         except Exception as error:
             raise BucketError(
                 f"the bucket refuses or fails at {self}: check that this machine's "
-                f"account may read, list, write, and delete there. It says: {error!r}"
-            ) from error
+                "account may read, list, write, and delete there. It says: "
+                f"{redacted(repr(error))}"
+            ) from None

@@ -3,7 +3,6 @@
 import collections
 import functools
 import importlib
-import logging
 import math
 import os
 import threading
@@ -16,15 +15,18 @@ import jax
 
 from decentral_jax._core.checks import check_int, check_leading_axes, check_step
 from decentral_jax._core.numbers import PyTree
-from decentral_jax.checkpoints._arrays import SavedArrays, to_write
+from decentral_jax._core.redaction import redacted
+from decentral_jax.checkpoints._arrays import SavedArrays, are_finite, to_write
+from decentral_jax.checkpoints._bucket import BucketPath
 from decentral_jax.checkpoints._files import (
     DIGESTS,
     FORMAT,
     STATE,
     AnyPath,
-    Folder,
     encode_notes,
 )
+from decentral_jax.checkpoints._folder import Folder, rank
+from decentral_jax.checkpoints._migration import migrate_notes
 from decentral_jax.checkpoints._other_workers import Integers, start_anew
 from decentral_jax.checkpoints._parts import find_trained
 from decentral_jax.checkpoints._state import (
@@ -33,15 +35,15 @@ from decentral_jax.checkpoints._state import (
     describe,
     from_json,
     get,
+    leaf_paths,
     match,
     report_hyperparams,
 )
-from decentral_jax.processes._agreement import agrees, on_first, tell_all
+from decentral_jax.processes._agreement import agree, agrees, on_first, tell_all
 from decentral_jax.processes._environment import patience
+from decentral_jax.transforms._ordering import _dealing
 from decentral_jax.workers import Workers
 from decentral_jax.workers._workers import with_auto_mesh
-
-logger = logging.getLogger(__package__)
 
 # Seconds within which all processes must see a new folder.
 VISIBLE_WITHIN = 60.0
@@ -86,20 +88,22 @@ class Restored(NamedTuple):
 class Checkpoints:
     """Saves and restores the training state of all workers.
 
-    A checkpoint is written in the background. `restore` ignores it until it is
-    complete, so it is safe to kill a process at any moment. Call `close` at the end of
-    the program, or use a `with` block. Otherwise, the last checkpoint may stay
-    unfinished.
+    Inside a `with` block, checkpoints are written in the background, and the block
+    waits for the last one. Outside, `save` returns when its checkpoint is complete.
+    `restore` ignores unfinished checkpoints, so it is safe to kill a process at any
+    moment. Only one job at a time can save into a folder, but any can restore from it.
 
     An object that restores a checkpoint continues that checkpoint's run. Otherwise, it
-    starts a new run. It keeps only the latest `keep` checkpoints of its run, so new
-    saves can delete the checkpoint that you restored. The complete checkpoints of other
-    runs stay. :doc:`/reference/checkpoints` has the exact rules.
+    starts a new run. It keeps the latest `keep` checkpoints of its run, so new saves
+    can delete the checkpoint that you restored. These also stay: the last checkpoint
+    before an array became NaN or infinite, those saved with a larger `keep`, and those
+    of other runs. :doc:`/reference/checkpoints` has the exact rules.
 
     Args:
       folder: A folder that all processes can access, or a Google Cloud Storage URL such
         as "gs://bucket/run". The first `save` creates the folder. If you pass a URL,
-        the bucket must already exist.
+        the bucket must already exist. To restore an earlier step, pass the folder of
+        its checkpoint, such as "run/100".
       workers: The workers whose state is saved.
       keep: Number of complete checkpoints of this run to keep. None keeps one for every
         saved step.
@@ -133,8 +137,8 @@ class Checkpoints:
             raise ImportError(
                 "checkpoints need Orbax: pip install orbax-checkpoint."
             ) from error
-        kept = math.inf if keep is None else check_int("keep", keep, minimum=1)
-        self._folder = Folder(folder, kept)
+        self._keep = None if keep is None else check_int("keep", keep, minimum=1)
+        self._folder = Folder(folder, self._keep or math.inf)
         counts = collections.Counter(d.process_index for d in jax.devices())
         if len(set(counts.values())) > 1:
             raise ValueError(
@@ -143,9 +147,12 @@ class Checkpoints:
                 "by CUDA_VISIBLE_DEVICES."
             )
         self._workers = workers
+        self._in_block = False  # whether a `with` block will wait for the last save
+        self._is_first = True  # until this object has restored or saved a checkpoint
         self._shared = False  # whether all processes are known to see the folder
-        # The background thread that completes the latest checkpoint, and its error.
-        self._sealing: threading.Thread | None = None
+        # A thread completes the latest checkpoint, and then sets this event. Before
+        # Python 3.13, `Thread.join` no longer waits once a Ctrl-C has interrupted it.
+        self._sealed: threading.Event | None = None
         self._error: BaseException | None = None
 
     @functools.cached_property
@@ -159,19 +166,21 @@ class Checkpoints:
         return ocp.StandardCheckpointer(temporary_path_class=in_place)
 
     def __enter__(self) -> "Checkpoints":
+        self._in_block = True
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, _: object, raised: BaseException | None, __: object) -> None:
+        self._in_block = False
         try:
             self.close()
-        except Exception:
-            # Do not hide an exception from inside the block.
-            if kind is None:
-                raise
-            logger.exception("the last checkpoint was not saved")
+        except Exception as error:
+            if not isinstance(raised, Exception):
+                raise  # also in place of `sys.exit(0)`, which would report success
+            # Do not hide an error from inside the block.
+            raised.add_note(str(error))
 
     def save(self, step: int, *state: PyTree, data: PyTree = None) -> None:
-        """Copies the state, and writes the checkpoint in the background.
+        """Saves a checkpoint; inside a `with` block, in the background.
 
         As soon as `save` returns, you may donate the arrays of `state` to a jitted
         function. If the previous checkpoint is still being written, `save` first waits
@@ -198,8 +207,10 @@ class Checkpoints:
           ValueError: If the folder holds a complete, undamaged checkpoint whose step is
             later than `step`. Saving would be useless, because `restore` would choose
             that later checkpoint. The error is also raised if `data` exceeds its
-            limits, or if some processes cannot see the folder.
-          RuntimeError: If the previous save has failed in the background.
+            limits, if some processes cannot see the folder, or if the folder is that of
+            a single checkpoint.
+          RuntimeError: If another job is saving into the folder, or if writing fails.
+            Inside a `with` block, the next call reports such a failure.
         """
         # Only one save runs at a time.
         self.wait()
@@ -208,19 +219,26 @@ class Checkpoints:
             raise TypeError("save needs a state: call save(step, params, opt_state).")
         shape, axes = self._workers.shape, len(self._workers.shape)
         check_leading_axes("state", state, shape)
-        saved = to_write(jax.tree.leaves(state), axes)
+        # Processes in different steps would write parts that do not fit together.
+        call = f"Checkpoints.save of step {step}"
+        agree(call, None)
+        leaves, description = jax.tree.leaves(state), describe(state, axes)
+        saved = to_write(leaves, axes)
+        finite = zip(leaf_paths(description), are_finite(leaves), strict=True)
         notes = {
             "format": FORMAT,
             "step": step,
             "workers": self._workers.sizes,
-            "state": describe(state, axes),
+            "state": description,
             "once": [i for i, x in enumerate(saved) if x.shape[:axes] != shape],
             "data": data,
             "run": self._folder.run,
+            "dealt": _dealing.note_to_store(self._workers),
+            "first": self._is_first,
+            "keep": self._keep,
+            "not_finite": [path for path, is_finite in finite if not is_finite],
         }
         text = encode_notes(notes)
-        # Processes in different steps would write parts that do not fit together.
-        call = f"Checkpoints.save of step {step}"
         name, token = on_first(call, self._folder.claim, step, text)
         folder = self._folder.path / name
         self._check_shared(folder)
@@ -229,8 +247,13 @@ class Checkpoints:
         if arrays:
             # Returns after copying the arrays, and writes them in the background.
             self._orbax.save(folder / STATE, arrays)
-        self._sealing = threading.Thread(target=self._seal, args=(folder, token))
-        self._sealing.start()
+        sealed = threading.Event()
+        threading.Thread(target=self._seal, args=(folder, token, sealed)).start()
+        self._sealed = sealed
+        # Once the program ends, Python starts no further threads for Orbax, and no
+        # failure changes the exit code.
+        if not self._in_block:
+            self.wait()
 
     def restore(
         self,
@@ -241,12 +264,13 @@ class Checkpoints:
     ) -> Restored | None:
         """Restores the latest complete checkpoint, without changing the folder.
 
-        Damaged and unfinished checkpoints are skipped with a warning.
+        Damaged and unfinished checkpoints are skipped with a warning. If that leaves
+        none, although one had been completed, `restore` raises an error.
 
         If the number of workers has changed, or the names, sizes, or order of their
         axes, `restore` converts the state. All new workers start from the model that
-        `dj.eval_params` returns for the old ones. Optimizer states that belonged to the
-        old workers are initialized again, and a warning names them. Only this
+        `dj.eval_params` returns for the old ones. They get the mean of moments such as
+        Adam's, while trackers and residuals are initialized again. Only this
         conversion uses `init`, `parts`, and `integers`. :doc:`/reference/checkpoints`
         says what becomes of each array, and which changes to your program `restore`
         accepts.
@@ -274,14 +298,15 @@ class Checkpoints:
             `[new workers, ...]`, or one worker's array, which all new workers then get.
 
         Returns:
-          A `Restored` object, whose state is on the workers' devices, or None if there
-          is no complete, undamaged checkpoint.
+          A `Restored` object, whose state is on the workers' devices, or None if no
+          checkpoint has ever been completed in the folder.
 
         Raises:
           ValueError: If the saved arrays do not fit `like`, for example because a shape
             has changed, or a field has been renamed. The error is also raised if the
             workers have changed, and you did not pass an argument that is needed to
-            convert the state (`init`, `parts`, or `integers`).
+            convert the state (`init`, `parts`, or `integers`), or if all checkpoints in
+            the folder are damaged.
         """
         self.wait()
         if not like:
@@ -301,12 +326,13 @@ class Checkpoints:
         if found is None:
             return None
         name, notes = found
-        step, own = notes["step"], describe(like, axes)
+        path, own = self._folder.path / name, describe(like, axes)
+        notes = migrate_notes(notes, rank(path)[0], own)
+        step = notes["step"]
         # With the same axes in another order, the arrays would be transposed.
         reset = list(notes["workers"].items()) != list(workers.sizes.items())
         leaves, structure = jax.tree.flatten(like)
         places = list(map(workers.sharding_of, leaves))
-        path = self._folder.path / name
         lost, _ = check_paths(step, notes["state"], own, reset)
         try:
             if reset:
@@ -332,9 +358,11 @@ class Checkpoints:
         if not reset:
             check_constants(step, state, like)
         report_hyperparams(step, state, like)
+        _dealing.restore_note(workers, notes.get("dealt"), state)
         # This object continues the run of the checkpoint, and will delete it. Arrays
         # that it has not read would then be lost.
         self._folder.run = uuid.uuid4().hex if lost else notes["run"]
+        self._is_first = False
         state = state[0] if len(like) == 1 else state
         return Restored(step, state, from_json(notes["data"]), reset)
 
@@ -344,22 +372,25 @@ class Checkpoints:
         Raises:
           RuntimeError: If the checkpoint could not be saved.
         """
-        if self._sealing is not None:
-            self._sealing.join()
-        self._sealing = None
+        if self._sealed is not None:
+            self._sealed.wait()
+        self._sealed = None
         error, self._error = self._error, None
         if error is not None:
             raise RuntimeError(
-                f"the last checkpoint in {self._folder.path} was not saved: {error!r}. "
-                "Earlier checkpoints are kept; free space or repair the folder, and "
-                "save again."
-            ) from error
+                f"the last checkpoint in {self._folder.path} was not saved: "
+                f"{redacted(repr(error))}. Earlier checkpoints are kept; free space or "
+                "repair the folder, and save again."
+            ) from (None if isinstance(self._folder.path, BucketPath) else error)
 
     def close(self) -> None:
-        """Calls `wait` to complete the last save, and ends the background threads."""
+        """Waits for the last save, and lets other jobs save into the folder."""
         try:
             self.wait()
         finally:
+            # After a Ctrl-C in `wait`, the save is still under way.
+            if self._sealed is None:
+                self._folder.close()
             if (orbax := vars(self).pop("_orbax", None)) is not None:
                 orbax.close()
 
@@ -378,7 +409,7 @@ class Checkpoints:
             )
         self._shared = True
 
-    def _seal(self, folder: AnyPath, token: str) -> None:
+    def _seal(self, folder: AnyPath, token: str, sealed: threading.Event) -> None:
         """Completes a checkpoint in the background, and tells all under this name."""
 
         def complete():
@@ -392,6 +423,9 @@ class Checkpoints:
             if jax.process_index() > 0:
                 self._orbax.wait_until_finished()
             tell_all(token, complete)
+            self._is_first = False
         except BaseException as error:
             # `wait` raises it in the main thread.
             self._error = error
+        finally:
+            sealed.set()

@@ -1,9 +1,11 @@
-"""States that a program saved by itself under another release.
+"""Converts stored data of earlier forms, when they are read.
 
-Flax and Orbax demand the very tree that they have saved, but states have gained fields,
-and have lost the nnx variables that held no array.
+These are the notes of checkpoints, and states that a program saved by itself. Flax and
+Orbax demand the very tree that they have saved, but states have gained fields, and have
+lost the nnx variables that held no array.
 """
 
+import uuid
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -12,7 +14,58 @@ import numpy as np
 
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.states import children_with_paths
+from decentral_jax.checkpoints._state import NEW_FIELDS, Description, leaf_paths
 from decentral_jax.transforms import AccumulationState
+
+# Where a checkpoint without a format has its notes.
+EARLY_NOTES = "notes/metadata"
+
+
+def migrate_notes(notes: dict[str, Any], step: int, own: Description) -> dict[str, Any]:
+    """Returns the notes of a checkpoint of any format in the present form.
+
+    Args:
+      notes: The notes as they are stored.
+      step: The step in the name of the checkpoint's folder.
+      own: The description of the state that the checkpoint is restored into.
+    """
+    if "leaves" in notes:
+        state = _described_leaves(notes, own)
+        notes = {"step": step, "run": uuid.uuid4().hex, "state": state, **notes}
+    if notes.get("format", 1) == 1:
+        notes = notes | {"state": _with_outer_trees(notes["state"], own)}
+    return notes
+
+
+def _described_leaves(notes: dict[str, Any], own: Description) -> Description:
+    """Describes the state of notes that list only leaves, with their worker axes."""
+    axes = len(notes["workers"])
+    description = [entry for entry in own if len(entry) == 2]
+    for path, shape, dtype in notes["leaves"]:
+        for old, new in (
+            ("['params']", "state[0]"),
+            ("['opt_state']", "state[1]"),
+            (".kept", ".residual"),
+        ):
+            path = path.replace(old, new, 1)
+        description.append([path, dtype, shape[axes:]])
+    return description
+
+
+def _with_outer_trees(saved: Description, own: Description) -> Description:
+    """Gives the parameters' paths to outer optimizers that hold lists of leaves."""
+    ours = {path: rest for path, *rest in own}
+    paths = leaf_paths(own)
+    description = []
+    for path, *rest in saved:
+        above, _, key = path.rpartition("[")
+        if rest == ["list"] and ".outer" in path:
+            rest = ours.get(path, rest)
+        elif path not in ours and ".outer" in above and key[:-1].isdecimal():
+            tree = [x for x in paths if x.startswith(f"{above}[")]
+            path = dict(enumerate(tree)).get(int(key[:-1]), path)
+        description.append([path, *rest])
+    return description
 
 
 def migrate(saved: PyTree, like: PyTree) -> PyTree:
@@ -80,7 +133,8 @@ def _new_arrays(tree: PyTree, path: tuple[Any, ...] = ()) -> Iterator[str]:
     What `init` gives them suits an old state.
     """
     for key, child in children_with_paths(tree):
-        if _name(key) == "excess" and _is_accumulation(tree):
+        is_excess = _name(key) == "excess" and _is_accumulation(tree)
+        if is_excess or _name(key) in NEW_FIELDS:
             # In nnx, the array is inside a variable.
             for rest, _ in jax.tree.leaves_with_path(child):
                 yield _name((*path, *key, *rest))

@@ -28,7 +28,7 @@ from decentral_jax.checkpoints._optimizer_states import (
     whole_periods,
 )
 from decentral_jax.checkpoints._parts import Trained
-from decentral_jax.checkpoints._state import Description, match
+from decentral_jax.checkpoints._state import Description, leaf_paths, match
 from decentral_jax.evaluation import averaged, evaluated
 from decentral_jax.workers import Workers
 
@@ -60,7 +60,7 @@ def start_anew(
     # Every process reads the state of all old workers.
     places = [workers.replicated] * len(leaves)
     saved = SavedArrays(folder, notes, sources, leaves, places, axes)
-    paths = [entry[0] for entry in description if len(entry) == 3]
+    paths = leaf_paths(description)
 
     # Leaves beside the optimizers come first: they may be refused.
     of_params = set(jax.tree.leaves([x.params for x in trained]))
@@ -90,7 +90,7 @@ def start_anew(
     for counters in (pair for x in trained for pair in round_counters(x.opt_state)):
         steps, exchanges = (int(old.max()) for _, old in _read(saved, counters))
         new[counters[0]] = workers.replicate(np.int32(whole_periods(steps, exchanges)))
-    logger.warning(
+    logger.info(
         "the checkpoint of step %d has workers %s, but this run has %s: all workers "
         "start from its evaluated model; optimizer states that start anew: %s",
         notes["step"],
@@ -106,8 +106,9 @@ def _continuing(
 ) -> dict[int, np.ndarray] | None:
     """Returns the old arrays of a state that continues, or None if it starts anew.
 
-    It continues if its arrays are equal on all old workers. Single numbers may differ,
-    as workers may skip steps or see different losses, and so may PRNG keys.
+    Moments that differ between the old workers become their mean. Arrays of integers
+    have none, and one worker's NaN would spoil it for all. Single numbers may differ in
+    any way, as workers may skip steps or see different losses, and so may PRNG keys.
     """
     numbers = [i for i in state.leaves if saved.sources[i] is not None]
     axes = len(saved.notes["workers"])
@@ -121,7 +122,9 @@ def _continuing(
         if _is_equal(old):
             old = old[:1].copy()
         elif shapes[i] and not (is_key(saved.like[i]) or _is_raw_key(old)):
-            return None
+            if not jnp.issubdtype(old.dtype, jnp.inexact) or not np.isfinite(old).all():
+                return None
+            old = _mean(old)[None]
         kept[i] = old
     return kept
 
@@ -194,18 +197,18 @@ def _hand_over(
     integers: Integers | None,
 ) -> jax.Array:
     """Returns the array of the new workers for one `[old workers, ...]`."""
+    if is_key(like) or _is_raw_key(old):
+        # Keys stay equal only if the program starts with equal ones, too. Those of a
+        # single old worker, for example, say nothing.
+        if _is_equal(old) and not _differs_between_workers(like, workers):
+            copies = np.broadcast_to(old[0], workers.shape + old.shape[1:])
+            return wrap_keys(workers.shard(copies), like)
+        logger.info("each worker gets a new PRNG key at %s", path)
+        return _derived_keys(old[0], like, workers)
     if _is_equal(old):
-        return workers.replicate(wrap_keys(old[0], like))
-    if is_key(like):
-        return _derived_keys(old[0], like, workers)
-    if _is_raw_key(old):
-        logger.warning("%s looks like a raw PRNG key: each worker gets a new one", path)
-        return _derived_keys(old[0], like, workers)
+        return workers.replicate(old[0])
     if jnp.issubdtype(old.dtype, jnp.inexact):
-        # Infinities of both signs give NaN, as on the devices.
-        with np.errstate(invalid="ignore"):
-            mean = old.mean(0, dtype=complex if np.iscomplexobj(old) else float)
-        return workers.replicate(np.asarray(mean).astype(old.dtype))
+        return workers.replicate(_mean(old))
     if integers is None:
         raise ValueError(
             f"the workers of the checkpoint have different integers at {path}: say "
@@ -233,6 +236,21 @@ def _checked(new: Any, old: np.ndarray, path: str, workers: Workers) -> np.ndarr
         )
     rows = np.broadcast_to(new.astype(old.dtype), (workers.num_workers, *shape))
     return rows.reshape(workers.shape + shape)
+
+
+def _mean(old: np.ndarray) -> np.ndarray:
+    # Infinities of both signs give NaN, as on the devices.
+    with np.errstate(invalid="ignore"):
+        mean = old.mean(0, dtype=complex if np.iscomplexobj(old) else float)
+    return np.asarray(mean).astype(old.dtype)
+
+
+def _differs_between_workers(like: Any, workers: Workers) -> bool:
+    """Returns whether the new workers' initial arrays differ, if they have values."""
+    if isinstance(like, jax.ShapeDtypeStruct):
+        return False
+    data = workers.gather(unwrap_keys(like))
+    return not _is_equal(data.reshape(workers.num_workers, -1))
 
 
 def _rounded_mean(path: str, old: np.ndarray) -> np.ndarray:

@@ -27,6 +27,10 @@ logger = logging.getLogger(__package__)
 # For each node of a state, `[path, type]`, and for each leaf, `[path, dtype, shape]`.
 Description = list[list[Any]]
 
+# Fields of this library's states that a stored state may lack. What `init` gives them
+# suits such a state.
+NEW_FIELDS = ("batch_weights",)
+
 
 def get(tree: object, name: str) -> PyTree:
     """Returns the key or attribute of a state with the given name, or None."""
@@ -66,6 +70,11 @@ def describe(state: Sequence[Any], axes: int) -> Description:
     for i, tree in enumerate(state):
         visit(tree, f"state[{i}]")
     return entries
+
+
+def leaf_paths(description: Description) -> list[str]:
+    """Returns the paths of the leaves, in their order."""
+    return [entry[0] for entry in description if len(entry) == 3]
 
 
 BYTES = "decentral_jax.bytes"  # the key of an object that stands for bytes
@@ -121,7 +130,6 @@ def match(
     in any way, and so may the shapes of the leaves with the numbers `renewed`.
     """
     lost, gained = check_paths(step, saved, own, resized=bool(renewed))
-    saved = _of_0_1(saved, own)
     theirs, ours = _by_path(_compared(saved, bool(renewed))), _by_path(own)
     # Leaves come first: a shape says more than the static fields of an nnx layer.
     leaves = [path for path, entry in ours.items() if len(entry) == 2]
@@ -151,15 +159,16 @@ def match(
     changes += [
         f"{path} is not used, so no save deletes this checkpoint" for path in lost
     ]
-    for (before, now), (path, *others) in places.items():
-        more = f" and {len(others)} more places" if others else ""
-        changes.append(f"{path}{more} had {before}, has {now}")
     if changes:
         message = (
             "the checkpoint of step %d continues, although the state has changed: %s"
         )
         logger.warning(message, step, "; ".join(changes))
-    numbers = {path: i for i, path in enumerate(x[0] for x in saved if len(x) == 3)}
+    for (before, now), (path, *others) in places.items():
+        more = f" and {len(others)} more places" if others else ""
+        message = "the program has changed since step %d: %s%s had %s, has %s"
+        logger.info(message, step, path, more, before, now)
+    numbers = {path: i for i, path in enumerate(leaf_paths(saved))}
     return [numbers[path] if path in theirs else None for path in leaves]
 
 
@@ -167,7 +176,7 @@ def check_paths(
     step: int, saved: Description, own: Description, resized: bool
 ) -> tuple[list[str], list[str]]:
     """Returns the fields that a state has lost and gained; refuses other changes."""
-    saved, own = _compared(_of_0_1(saved, own), resized), _compared(own, resized)
+    saved, own = _compared(saved, resized), _compared(own, resized)
     theirs, ours = _by_path(saved), _by_path(own)
     lost, gained = _only(saved, ours), _only(own, theirs)
     refused = [
@@ -177,14 +186,16 @@ def check_paths(
     ]
     if refused:
         raise _different(step, f"only one of them has {_some(refused)}")
+    endings = tuple(x for name in NEW_FIELDS for x in (f".{name}", f"['{name}']"))
+    gained = [path for path in gained if not path.endswith(endings)]
     # A field may have been renamed or moved, and its trained values would be lost.
     if lost and gained:
         raise _different(
             step,
             f"only one of them has {_some(list(lost))}, which would go unused, while "
-            f"{_some(list(gained))} would stay as initialized",
+            f"{_some(gained)} would stay as initialized",
         )
-    return list(lost), list(gained)
+    return list(lost), gained
 
 
 def _compared(description: Description, resized: bool) -> Description:
@@ -215,31 +226,6 @@ def _some(paths: list[str]) -> str:
 
 def _by_path(description: Description) -> dict[str, list[Any]]:
     return {path: rest for path, *rest in description}
-
-
-def _of_0_1(saved: Description, own: Description) -> Description:
-    """Returns a description with current paths in place of those of version 0.1.
-
-    Outer optimizers had a list of leaves in place of the tree of the parameters, and
-    early checkpoints describe only leaves.
-    """
-    ours = _by_path(own)
-    found = []
-    if all(len(entry) == 3 for entry in saved):
-        found = [entry for entry in own if len(entry) == 2]
-    trees: dict[str, list[str]] = {}
-    for path, *rest in saved:
-        above, _, key = path.rpartition("[")
-        if rest == ["list"] and ".outer" in path:
-            rest = ours.get(path, rest)
-        elif path not in ours and ".outer" in above and key[:-1].isdecimal():
-            if above not in trees:
-                trees[above] = [
-                    x for x, *y in own if len(y) == 2 and x.startswith(f"{above}[")
-                ]
-            path = dict(enumerate(trees[above])).get(int(key[:-1]), path)
-        found.append([path, *rest])
-    return found
 
 
 def _only(entries: Description, others: Container[str]) -> dict[str, str | None]:
@@ -324,7 +310,7 @@ def check_constants(step: int, saved: PyTree, own: PyTree) -> None:
 
 
 def report_hyperparams(step: int, saved: PyTree, own: PyTree) -> None:
-    """Warns if a program starts again with other numbers, which have no effect.
+    """Logs the saved hyperparameters that replace other ones of the program.
 
     What `optax.inject_hyperparams` keeps is part of the state, and continues.
     """
@@ -335,7 +321,7 @@ def report_hyperparams(step: int, saved: PyTree, own: PyTree) -> None:
             # Schedules have a state of their own, and change the number anyway.
             scheduled = name in getattr(ours, "hyperparams_states", {})
             if not scheduled and now and before != now:
-                logger.warning(
+                logger.info(
                     f"the checkpoint of step {step}: {name} continues with "
                     f"{before[0]:g}, although the program starts with {now[0]:g}: it "
                     "is part of the optimizer's state. Set "

@@ -53,6 +53,15 @@ def test_bad_arguments(tmp_path):
     assert names_in(tmp_path) == ["file"]
 
 
+@pytest.mark.parametrize(
+    "url", ["gs://key:hunter2@runs/a", "s3://runs/a?key=hunter2", "gs://a/[b?hunter2"]
+)
+def test_no_message_has_a_secret_of_the_url(url):
+    with pytest.raises(ValueError, match=r"\*\*\*") as refusal:
+        Checkpoints(url, dj.Workers(1))
+    assert "hunter2" not in str(refusal.value)
+
+
 def test_without_orbax(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "orbax.checkpoint", None)
     with pytest.raises(ImportError, match=r"pip install orbax-checkpoint"):

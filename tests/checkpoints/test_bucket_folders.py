@@ -8,7 +8,8 @@ from fsspec.implementations.dirfs import DirFileSystem
 from fsspec.implementations.local import LocalFileSystem
 
 from decentral_jax.checkpoints import _bucket
-from decentral_jax.checkpoints._files import Folder, encode_notes
+from decentral_jax.checkpoints._files import encode_notes
+from decentral_jax.checkpoints._folder import Folder
 
 
 class Buckets(DirFileSystem):
@@ -30,9 +31,11 @@ def bucket(tmp_path, monkeypatch):
 def test_deleted_checkpoints_leave_no_folders(bucket):
     folder = Folder("gs://runs/a", keep=2)
     for step in range(5):
-        name, _ = folder.claim(step, encode_notes({"run": folder.run, "format": 2}))
+        notes = {"run": folder.run, "format": 3, "keep": 2}
+        name, _ = folder.claim(step, encode_notes(notes))
         (folder.path / name / "state/process/array").write_text("numbers")
         folder.complete(folder.path / name)
+    folder.close()
     assert sorted(os.listdir(bucket / "a")) == ["3", "4"]
     assert folder.latest()[0] == "4"
 
@@ -54,15 +57,9 @@ def test_a_url_that_has_become_a_path_is_refused(url):
 
 @pytest.mark.quick
 @pytest.mark.parametrize("name", ["try#1", "try?1"])
-def test_a_url_that_orbax_would_cut_can_only_be_restored(name, bucket, caplog):
-    with pytest.raises(ValueError, match="to 'gs://runs/try', over each other"):
-        Folder(f"gs://runs/{name}", keep=2)
-    local = Folder(bucket / name, keep=2)
-    local.claim(3, encode_notes({"run": local.run, "format": 2}))
-    local.complete(local.path / "3")
-    assert not caplog.records
-    earlier = Folder(f"gs://runs/{name}", keep=2)
-    assert "last saved to that place, by any run" in caplog.text
-    assert earlier.latest()[0] == "3"
-    with pytest.raises(ValueError, match="save to a URL without"):
-        earlier.claim(4, "{}")
+def test_a_url_that_orbax_would_cut_is_refused(name, bucket):
+    """The arrays there may be those of any run and step."""
+    for _ in range(2):
+        with pytest.raises(ValueError, match="to 'gs://runs/try', over each other"):
+            Folder(f"gs://runs/{name}", keep=2)
+        (bucket / name / "3").mkdir(parents=True, exist_ok=True)

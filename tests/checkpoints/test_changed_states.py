@@ -142,7 +142,8 @@ CHANGED_MODELS = {
 @pytest.mark.parametrize("split", [False, True])
 @pytest.mark.parametrize("name", CHANGED_MODELS)
 def test_a_changed_program_continues(tmp_path, caplog, name, split):
-    """Every array is as it was, so only a warning names what differs."""
+    """Every array is as it was, so only the log names what differs."""
+    caplog.set_level("INFO", "decentral_jax")
     workers, (make, change) = dj.Workers(2), CHANGED_MODELS[name]
 
     def example_state(model):
@@ -163,6 +164,7 @@ def test_a_changed_program_continues(tmp_path, caplog, name, split):
 
 def test_the_mode_of_a_model_is_not_saved(tmp_path, caplog):
     """A checkpoint of a model in evaluation continues training."""
+    caplog.set_level("INFO", "decentral_jax")
     workers = dj.Workers(2)
     saved, like = (workers.replicate(Layers()) for _ in range(2))
     saved.eval()
@@ -195,6 +197,7 @@ LATER = {
 @pytest.mark.parametrize("name", LATER)
 def test_a_later_version_of_a_state_class(tmp_path, monkeypatch, caplog, name, inside):
     """Values are found by the names of fields, and new fields are as after `init`."""
+    caplog.set_level("INFO", "decentral_jax")
     workers, (make, warned) = dj.Workers(2), LATER[name]
     values = {"count": ONES, "mean": {"w": ONES * 2, "b": ONES * 3}}
     zeros = jax.tree.map(np.zeros_like, values)
@@ -205,6 +208,18 @@ def test_a_later_version_of_a_state_class(tmp_path, monkeypatch, caplog, name, i
         found = checkpoints.restore(inside(make(**zeros)))
     assert_equal(found.state, inside(make(**values)))
     assert all(text in caplog.text for text in [*warned, "has changed"])
+
+
+def test_a_new_field_of_this_library_is_no_change(tmp_path, caplog):
+    """It does not look like a rename, either, if the user removes a field."""
+    saved = later("State", "count")(count=2 * ONES), later("Run", "x", "ema")()
+    like = later("State", "count", "batch_weights")(), later("Run", "x")()
+    with Checkpoints(tmp_path, dj.Workers(2)) as checkpoints:
+        checkpoints.save(1, *saved)
+        state, _ = checkpoints.restore(*like).state
+    assert_equal(tuple(state), (2 * ONES, 7 * ONES))
+    assert "ema is not used" in caplog.text
+    assert "batch_weights" not in caplog.text
 
 
 class Hidden(NamedTuple):
@@ -235,13 +250,14 @@ def test_a_new_field_with_another_number_of_workers(tmp_path):
 
 def test_functions_in_static_fields_may_be_recreated(tmp_path, caplog):
     """Their addresses differ between processes."""
+    caplog.set_level("INFO", "decentral_jax")
     workers = dj.Workers(2)
     saved, like = (WithStatic(jnp.asarray(ONES), (lambda x: x, {})) for _ in range(2))
     other = WithStatic(jnp.asarray(ONES), (3, {}))
     with Checkpoints(tmp_path, workers) as checkpoints:
         checkpoints.save(1, saved)
         found = checkpoints.restore(like)
-        assert not caplog.text
+        assert "has changed" not in caplog.text
         assert checkpoints.restore(other).state.static == (3, {})
     assert found is not None
     assert_equal(found.state.value, ONES)

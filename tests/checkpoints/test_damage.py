@@ -124,14 +124,14 @@ def test_another_format(tmp_path):
     workers = dj.Workers(2)
     save(tmp_path, workers, [1])
     notes = json.loads((tmp_path / "1" / NOTES).read_text())
-    (tmp_path / "1" / NOTES).write_text(json.dumps(notes | {"format": 3}))
+    (tmp_path / "1" / NOTES).write_text(json.dumps(notes | {"format": 4}))
     seals = json.loads((tmp_path / "1" / DIGESTS).read_text())
     seals[NOTES] = _files.digest_of(tmp_path / "1" / NOTES)
     (tmp_path / "1" / DIGESTS).write_text(json.dumps(seals))
     before = file_contents(tmp_path)
     # Skipping it would continue from the beginning, and the next save would replace it.
-    with pytest.raises(ValueError, match=r"format 3, .* a later version"):
+    with pytest.raises(ValueError, match=r"format 4, .* a later version"):
         restored_step(tmp_path, workers)
-    with pytest.raises(ValueError, match=r"format 3, .* a later version"):
+    with pytest.raises(ValueError, match=r"format 4, .* a later version"):
         save(tmp_path, workers, [0])
     assert file_contents(tmp_path) == before

@@ -11,12 +11,14 @@ import pytest
 import decentral_jax as dj
 from decentral_jax._core.bounded_json import MAX_DEPTH
 from decentral_jax.checkpoints import Checkpoints, _files
-from decentral_jax.checkpoints._files import DIGESTS, EARLY_NOTES, NOTES
+from decentral_jax.checkpoints._files import DIGESTS, NOTES
+from decentral_jax.checkpoints._migration import EARLY_NOTES
+from tests.support.checkpoint_states import names_in
 
 ONES = np.ones((1, 3), np.float32)
 
 
-def checkpoints_in(folder, keep=None):
+def checkpoints_in(folder, keep=2):
     return Checkpoints(folder, dj.Workers(1, jax.devices()[:1]), keep)
 
 
@@ -49,7 +51,7 @@ def test_files_beyond_the_limits_are_refused_and_kept(tmp_path, caplog, name, ex
     if name != DIGESTS:
         digest = _files.digest_of(file) if exceed is too_deep else ""
         (tmp_path / "2" / DIGESTS).write_text(json.dumps({name: digest}))
-    with checkpoints_in(tmp_path, keep=1) as checkpoints:
+    with checkpoints_in(tmp_path) as checkpoints:
         began = time.process_time()
         if name == DIGESTS:
             assert checkpoints.restore(ONES).step == 1
@@ -60,13 +62,14 @@ def test_files_beyond_the_limits_are_refused_and_kept(tmp_path, caplog, name, ex
             ):
                 checkpoints.restore(ONES)
         assert time.process_time() - began < 5
-        checkpoints.save(3, ONES)
+        for step in (3, 4):
+            checkpoints.save(step, ONES)
     assert file.exists()
     file.unlink()
 
 
 @pytest.mark.parametrize("exceed", [too_deep, too_large])
-def test_digests_beyond_the_limits_are_kept_without_a_restore(tmp_path, caplog, exceed):
+def test_digests_beyond_the_limits_are_kept_without_a_restore(tmp_path, exceed):
     """Such a checkpoint also takes the place of none that can be restored."""
     with checkpoints_in(tmp_path, keep=2) as checkpoints:
         for step in (1, 2):
@@ -76,13 +79,12 @@ def test_digests_beyond_the_limits_are_kept_without_a_restore(tmp_path, caplog, 
         for step, kept in (3, ["1", "2", "3"]), (4, ["2", "3", "4"]):
             checkpoints.save(step, ONES)
             checkpoints.wait()
-            assert sorted(os.listdir(tmp_path)) == kept
-    assert "than the limit of" in caplog.text
+            assert names_in(tmp_path) == kept
     (tmp_path / "2" / DIGESTS).unlink()
 
 
 def test_a_checkpoint_stays_while_its_digests_cannot_be_read(tmp_path, monkeypatch):
-    load = _files._load
+    load = _files.load
 
     def failing(file, max_bytes):
         if file.name == DIGESTS:
@@ -93,10 +95,10 @@ def test_a_checkpoint_stays_while_its_digests_cannot_be_read(tmp_path, monkeypat
         checkpoints.save(1, ONES)
         checkpoints.wait()
         with monkeypatch.context() as patch:
-            patch.setattr(_files, "_load", failing)
+            patch.setattr(_files, "load", failing)
             checkpoints.save(2, ONES)
             checkpoints.wait()
-        assert sorted(os.listdir(tmp_path)) == ["1", "2"]
+        assert names_in(tmp_path) == ["1", "2"]
         checkpoints.save(3, ONES)
     assert os.listdir(tmp_path) == ["3"]
 
@@ -109,7 +111,11 @@ def test_notes_of_another_program_are_skipped_and_kept(tmp_path, text):
         digests = {NOTES: _files.digest_of(tmp_path / "1" / NOTES)}
         (tmp_path / "1" / DIGESTS).write_text(json.dumps(digests))
     with checkpoints_in(tmp_path, keep=1) as checkpoints:
-        assert checkpoints.restore(ONES) is None
+        if len(text) < MAX_DEPTH:
+            with pytest.raises(ValueError, match="this library did not write it"):
+                checkpoints.restore(ONES)
+        else:
+            assert checkpoints.restore(ONES) is None  # It is unfinished.
         checkpoints.save(2, ONES)
     assert sorted(os.listdir(tmp_path)) == ["1", "2"]
 
@@ -117,7 +123,8 @@ def test_notes_of_another_program_are_skipped_and_kept(tmp_path, text):
 @pytest.mark.slow
 def test_save_accepts_exactly_what_restore_reads(tmp_path, monkeypatch):
     with checkpoints_in(tmp_path, keep=1) as checkpoints:
-        checkpoints.save(1, ONES, data="x" * 1000)
+        for step in (0, 1):  # The notes of the first have another length.
+            checkpoints.save(step, ONES, data="x" * 1000)
         size = (tmp_path / "1" / NOTES).stat().st_size
         monkeypatch.setattr(_files, "MAX_NOTES_BYTES", size)
         for step, data in enumerate(["x" * 1000, nested(MAX_DEPTH - 1)], start=2):

@@ -24,7 +24,8 @@ def hidden(trace_workers):
 @pytest.mark.parametrize("numbers", [(8, 4), (4, 8), (8, 1)])
 @pytest.mark.parametrize("name", ["momentum", "dsgt", "hidden"])
 def test_another_number_of_workers(tmp_path, caplog, numbers, name):
-    """All workers start from the evaluated model with new states, and a warning."""
+    """All workers start from the evaluated model with new trackers."""
+    caplog.set_level("INFO", "decentral_jax")
     make = {
         "momentum": lambda n: optax.sgd(0.1, momentum=0.9),
         "dsgt": lambda n: dj.dsgt(0.1, dj.topology.ring(n)),
@@ -46,7 +47,11 @@ def test_another_number_of_workers(tmp_path, caplog, numbers, name):
     assert "start from its evaluated model" in caplog.text
     expected = jax.tree.map(lambda x: np.stack([x[0]] * numbers[1]), model)
     assert_equal(jax.tree.map(np.asarray, found.params), expected)
-    assert_equal(found.opt_state, after.spmd(tx.init)(found.params))
+    if name == "momentum":
+        means = jax.tree.map(lambda x: jnp.stack([x.mean(0)] * numbers[1]), opt_state)
+        assert_equal(found.opt_state, means)
+    else:
+        assert_equal(found.opt_state, after.spmd(tx.init)(found.params))
 
 
 @pytest.mark.slow
@@ -70,7 +75,8 @@ def test_schedules_continue_with_other_workers(tmp_path, injected):
     with Checkpoints(tmp_path, after) as checkpoints:
         found = checkpoints.restore(*initial(after), init=tx.init)
     moments, schedule = found.opt_state[0], found.opt_state[1]
-    assert (moments.count == 0).all()
+    assert (moments.count == 90).all()
+    np.testing.assert_array_equal(moments.mu, [[10.5, 11.5, 12.5]] * 4)
     # The state from which the next step reads its rate.
     read = schedule.hyperparams_states["learning_rate"] if injected else schedule[1]
     np.testing.assert_array_equal(read.count, [90] * 4)
@@ -253,6 +259,7 @@ def test_levels_and_other_levels(tmp_path):
 @pytest.mark.slow
 def test_an_injected_rate_that_has_no_effect_is_reported(tmp_path, caplog):
     """The state holds the rate, unless it is a schedule."""
+    caplog.set_level("INFO", "decentral_jax")
     workers, params = dj.Workers(2), jnp.ones(3)
 
     def example_state(rate):
@@ -262,7 +269,7 @@ def test_an_injected_rate_that_has_no_effect_is_reported(tmp_path, caplog):
     with Checkpoints(tmp_path, workers) as checkpoints:
         checkpoints.save(1, *example_state(0.5))
         checkpoints.restore(*example_state(0.5))
-        assert not caplog.text
+        assert "continues with" not in caplog.text
         found = checkpoints.restore(*example_state(0.25))
         assert "learning_rate continues with 0.5, although" in caplog.text
         assert found.opt_state.hyperparams["learning_rate"][0] == 0.5
@@ -273,13 +280,13 @@ def test_an_injected_rate_that_has_no_effect_is_reported(tmp_path, caplog):
             shapes,
         )
         assert checkpoints.restore(*shapes).step == 1
-        assert not caplog.text
+        assert "continues with" not in caplog.text
         checkpoints.save(2, *example_state(optax.linear_schedule(1.0, 0.0, 10)))
         checkpoints.restore(*example_state(optax.linear_schedule(0.5, 0.0, 10)))
-        assert not caplog.text
+        assert "continues with" not in caplog.text
 
 
-def test_a_state_that_only_some_workers_share_starts_anew(tmp_path):
+def test_a_state_that_only_some_workers_share_becomes_the_mean(tmp_path):
     tx, before, after = optax.trace(0.9), dj.Workers(4), dj.Workers(2)
     momentum = optax.TraceState(before.shard(jnp.array([[1.0], [1.0], [2.0], [3.0]])))
     with Checkpoints(tmp_path, before) as checkpoints:
@@ -287,4 +294,72 @@ def test_a_state_that_only_some_workers_share_starts_anew(tmp_path):
     fresh = after.replicate((jnp.ones(1), tx.init(jnp.ones(1))))
     with Checkpoints(tmp_path, after) as checkpoints:
         found = checkpoints.restore(*fresh, init=tx.init)
+    np.testing.assert_array_equal(found.opt_state.trace, 1.75)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("numbers", [(8, 4), (2, 8)])
+def test_the_loss_does_not_jump_with_other_workers(tmp_path, numbers):
+    """Near the optimum, a new Adam would take steps of the full learning rate."""
+    rng = np.random.default_rng(0)
+    optimum = rng.standard_normal(100, np.float32)
+    losses = []
+    for n, steps in zip(numbers, (300, 20), strict=True):
+        workers = dj.Workers(n, jax.devices()[:1])
+        tx = dj.d_psgd(dj.worker_adamw(0.05, num_workers=n), dj.topology.complete(n))
+
+        def step(state, noise, tx=tx):
+            params, opt_state = state
+            updates, opt_state = tx.update(params - optimum + noise, opt_state, params)
+            return (params + updates, opt_state), params
+
+        state = workers.replicate((0 * optimum, tx.init(0 * optimum)))
+        with Checkpoints(tmp_path, workers) as checkpoints:
+            if found := checkpoints.restore(*state, init=tx.init):
+                state = found.state
+            noise = 0.01 * rng.standard_normal((n, steps, 100), np.float32)
+            train = workers.spmd(lambda *xs, step=step: jax.lax.scan(step, *xs))
+            state, models = train(state, noise)
+            checkpoints.save(300, *state)
+        errors = np.asarray(models).mean(0)[-20:] - optimum
+        losses.append((errors**2).mean(1).max())
+    assert losses[1] < 5 * losses[0]
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [np.float32([[1], [np.inf]]), np.int8([[1], [2]])],
+    ids=["overflow", "quantized"],
+)
+def test_a_state_without_a_mean_starts_anew(tmp_path, rows):
+    before, after = dj.Workers(2), dj.Workers(4)
+
+    def init(params):
+        return optax.TraceState(jnp.zeros(1, rows.dtype))
+
+    with Checkpoints(tmp_path, before) as checkpoints:
+        checkpoints.save(1, before.replicate(jnp.ones(1)), optax.TraceState(rows))
+    with Checkpoints(tmp_path, after) as checkpoints:
+        like = after.replicate((jnp.ones(1), init(None)))
+        found = checkpoints.restore(*like, init=init)
     np.testing.assert_array_equal(found.opt_state.trace, 0)
+
+
+@pytest.mark.parametrize("make_key", [jax.random.key, jax.random.PRNGKey])
+@pytest.mark.parametrize("old_workers", [1, 2])
+def test_keys_differ_between_workers_as_at_the_start(tmp_path, old_workers, make_key):
+    """All keys of a single worker are equal, which says nothing about more workers."""
+
+    def state(workers, seed):
+        n = workers.num_workers
+        seeds = {"own": seed + np.arange(n), "common": np.full(n, seed)}
+        return workers.shard(jax.tree.map(jax.vmap(make_key), seeds))
+
+    before, after = dj.Workers(old_workers), dj.Workers(4)
+    with Checkpoints(tmp_path, before) as checkpoints:
+        checkpoints.save(1, state(before, 7))
+    with Checkpoints(tmp_path, after) as checkpoints:
+        found = checkpoints.restore(state(after, 0), parts=lambda state: [])
+    keys = after.gather(found.state)
+    assert len(np.unique(keys["own"], axis=0)) == 4
+    np.testing.assert_array_equal(keys["common"], [jax.random.PRNGKey(7)] * 4)

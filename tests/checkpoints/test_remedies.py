@@ -24,6 +24,8 @@ import decentral_jax as dj
 from decentral_jax import launch
 from decentral_jax.checkpoints import Checkpoints, _bucket, _files, migrate
 from decentral_jax.checkpoints._files import DIGESTS, NOTES
+from decentral_jax.checkpoints._folder import Folder
+from tests.support.checkpoint_states import another_job
 from tests.support.layers import linear_layer
 
 ROOT = Path(__file__).parents[2]
@@ -100,9 +102,9 @@ def test_a_bucket_that_does_not_exist(monkeypatch):
     files = SimpleNamespace(info=missing, ls=missing)
     monkeypatch.setattr(_bucket, "_file_system", lambda: files)
     with error_with("does not exist: correct its name"):
-        _files.Folder("gs://bucket/run", keep=2).latest()
+        Folder("gs://bucket/run", keep=2).latest()
     with error_with('save to a URL without "#"'):
-        _files.Folder("gs://bucket/run#1", keep=2)
+        Folder("gs://bucket/run#1", keep=2)
 
 
 def test_a_bucket_that_cannot_be_used(monkeypatch):
@@ -182,6 +184,34 @@ def test_a_later_step(tmp_path, remedy):
             checkpoints.save(1, ONES)
         else:
             assert_works(tmp_path / "another")
+
+
+def test_only_damaged_checkpoints(tmp_path):
+    save(tmp_path / "run", TWO, ONES)
+    without = shutil.ignore_patterns("_*")
+    shutil.copytree(tmp_path / "run", tmp_path / "copy", ignore=without)
+    with error_with("Copy them again with all their files, or pass another folder"):
+        restore(tmp_path / "copy", TWO, ONES)
+    shutil.copytree(tmp_path / "run", tmp_path / "copy", dirs_exist_ok=True)
+    assert restore(tmp_path / "copy", TWO, ONES).step == 1
+
+
+def test_the_folder_of_a_step(tmp_path):
+    save(tmp_path / "run", TWO, ONES, step=5)
+    with error_with("pass the folder of a step that it has, such as "):
+        restore(tmp_path / "run" / "4", TWO, ONES)
+    state = restore(tmp_path / "run" / "5", TWO, ONES).state
+    with error_with("save with a second Checkpoints in a new folder"):
+        save(tmp_path / "run" / "5", TWO, state, step=6)
+    assert_works(tmp_path / "new")
+
+
+def test_another_job(tmp_path, monkeypatch):
+    with another_job(tmp_path / "run", monkeypatch):
+        with error_with("give each job its own folder, or end the other job"):
+            save(tmp_path / "run", TWO, ONES)
+        assert_works(tmp_path / "own")
+    assert_works(tmp_path / "run")
 
 
 @contextlib.contextmanager
@@ -276,7 +306,7 @@ def test_a_state_to_migrate_differs():
 
 @pytest.mark.slow
 def test_an_injected_rate(tmp_path, caplog):
-    """This is the only warning with a remedy."""
+    caplog.set_level("INFO", "decentral_jax")
     tx = optax.inject_hyperparams(optax.sgd)(0.5)
     save(tmp_path, TWO, TWO.replicate(tx.init(ONES[0])))
     tx = optax.inject_hyperparams(optax.sgd)(0.25)

@@ -14,7 +14,7 @@ import orbax.checkpoint as ocp
 import pytest
 
 import decentral_jax as dj
-from decentral_jax.checkpoints import Checkpoints, _files
+from decentral_jax.checkpoints import Checkpoints, _files, _folder
 from decentral_jax.checkpoints._files import DIGESTS
 from tests.support.checkpoint_states import (
     example_state,
@@ -92,7 +92,7 @@ def test_unfinished_and_damaged_checkpoints_do_not_count_as_kept(tmp_path, caplo
     save(tmp_path, workers, [1, 2, 3])
     (tmp_path / "2" / DIGESTS).unlink()
     next((tmp_path / "3" / "state").rglob("d/*")).write_bytes(b"x")
-    with Checkpoints(tmp_path, workers, keep=2) as checkpoints:
+    with Checkpoints(tmp_path, workers) as checkpoints:
         found = checkpoints.restore(*example_state(workers))
         assert found is not None
         assert found.step == 1
@@ -118,9 +118,8 @@ def test_interrupted_first_saves_are_deleted(tmp_path, monkeypatch):
         for _ in range(3):
             checkpoints = Checkpoints(tmp_path, workers)
             assert checkpoints.restore(*example_state(workers)) is None
-            checkpoints.save(1, *example_state(workers))
             with pytest.raises(RuntimeError, match="killed"):
-                checkpoints.close()
+                checkpoints.save(1, *example_state(workers))
     assert names_in(tmp_path) == ["1", "1.1", "1.2"]
     with Checkpoints(tmp_path, workers) as checkpoints:
         checkpoints.restore(*example_state(workers))
@@ -173,7 +172,7 @@ digest, count = _files.digest_of, 0
 def kill(file, sync=False):
     global count
     count += 1
-    if count > 3:
+    if count > 1:
         os.kill(os.getpid(), signal.SIGKILL)
     return digest(file, sync)
 with checkpoints.Checkpoints(sys.argv[1], workers, keep=1) as saved:
@@ -212,7 +211,7 @@ def test_background_errors_are_raised(tmp_path, monkeypatch, where, when):
     def full(*_, **__):
         raise OSError("disk full")
 
-    saved = Checkpoints(tmp_path, workers, keep=2)
+    saved = Checkpoints(tmp_path, workers, keep=2).__enter__()
     saved.save(1, params, opt_state)
     saved.wait()
     with monkeypatch.context() as patched:
@@ -225,7 +224,7 @@ def test_background_errors_are_raised(tmp_path, monkeypatch, where, when):
         else:
             patched.setattr(_files, "digest_of", full)
         saved.save(2, params, opt_state)
-        saved._sealing.join()
+        saved._sealed.wait()
     call = {
         "save": lambda: saved.save(2, params, opt_state),
         "restore": lambda: saved.restore(params, opt_state),
@@ -242,7 +241,7 @@ def test_background_errors_are_raised(tmp_path, monkeypatch, where, when):
         assert names_in(tmp_path) == ["1", "3"]
 
 
-def test_an_error_inside_the_block_takes_precedence(tmp_path, monkeypatch, caplog):
+def test_an_error_inside_the_block_takes_precedence(tmp_path, monkeypatch):
     workers = dj.Workers(2)
 
     def full(*_, **__):
@@ -250,14 +249,16 @@ def test_an_error_inside_the_block_takes_precedence(tmp_path, monkeypatch, caplo
 
     monkeypatch.setattr(_files, "digest_of", full)
 
-    def block():
+    def block(error):
         with Checkpoints(tmp_path, workers) as checkpoints:
             checkpoints.save(2, *example_state(workers))
-            raise KeyError("mine")
+            raise error
 
-    with pytest.raises(KeyError, match="mine"):
-        block()
-    assert "disk full" in caplog.text
+    with pytest.raises(KeyError, match=r"(?s)mine.*was not saved.*disk full"):
+        block(KeyError("mine"))
+    # An exit would otherwise report success.
+    with pytest.raises(RuntimeError, match="disk full"):
+        block(SystemExit(0))
 
 
 @pytest.mark.slow
@@ -273,7 +274,7 @@ def test_an_interrupted_deletion_is_finished_by_the_next(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(shutil, "rmtree", killed)
         with pytest.raises(KeyboardInterrupt):
-            _files.delete(tmp_path / "1")
+            _folder.delete(tmp_path / "1")
     assert restored_step(tmp_path, workers) == 2
     (tmp_path / "mine.deleted").mkdir()
     save(tmp_path, workers, [3, 4], keep=1)

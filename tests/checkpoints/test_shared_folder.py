@@ -41,7 +41,7 @@ def hindered(file, sync=False):
     calls.append(file)
     if len(calls) == 1:
         raise OSError("no space left")
-    if len(calls) in (3, 9):
+    if len(calls) in (2, 5):
         time.sleep(3.5)
     return digest_of(file, sync)
 

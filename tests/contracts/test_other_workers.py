@@ -142,8 +142,8 @@ def states_in(tree):
 def assert_whole_states(before, saved, after, restored, fresh):
     """Asserts that no state of optax is half old and half new.
 
-    One with arrays that differ between the workers is fresh. Any other has the values
-    of the old workers, or their means.
+    One with a hidden model is fresh. Any other has the values of the old workers, or
+    their means.
     """
     for old, new, initial in zip(
         *map(states_in, (saved, restored, fresh)), strict=True
@@ -161,9 +161,8 @@ def assert_whole_states(before, saved, after, restored, fresh):
             return [rows(x, workers) for x in jax.tree.leaves(fields)]
 
         old, new, initial = own(old, before), own(new, after), own(initial, after)
-        differs = any(x.ndim > 1 and (x != x[0]).any() for x in old)
         for x, y, z in zip(old, new, initial, strict=True):
-            if differs or name == "ScheduleFreeState":
+            if name == "ScheduleFreeState":
                 np.testing.assert_array_equal(y, z, name)
             elif np.issubdtype(x.dtype, np.floating):
                 np.testing.assert_allclose(
@@ -294,9 +293,12 @@ def recurrent(initial_state):
 @pytest.mark.parametrize("kind", [Layer, LayerState, recurrent])
 def test_a_count_starts_anew_with_its_moments(tmp_path, kind, caplog):
     """Moments have the classes of the parameters, which are no states of their own."""
+    caplog.set_level("INFO", "decentral_jax")
     tx, before, after = optax.adam(0.1), on_one_device(4), on_one_device(2)
     params = before.shard(kind(np.arange(12, dtype="float32").reshape(4, 3)))
-    _, opt_state = before.spmd(tx.update)(params, before.spmd(tx.init)(params))
+    # The square of the last worker's gradient overflows.
+    grads = jax.tree.map(lambda x: x.at[-1].set(1e30), params)
+    _, opt_state = before.spmd(tx.update)(grads, before.spmd(tx.init)(params))
     like = after.replicate((kind(jnp.ones(3)), tx.init(kind(jnp.ones(3)))))
     state = resumed(tmp_path, before, (params, opt_state), after, like, init=tx.init)
     assert not any(np.asarray(x).any() for x in jax.tree.leaves(state[1]))
@@ -330,6 +332,7 @@ def test_a_master_keeps_old_iterates_only_for_few_workers(tmp_path, numbers):
 
 def test_an_injected_rate_for_the_new_workers_is_reported(tmp_path, caplog):
     """A program may scale its rate by the number of workers, to no effect."""
+    caplog.set_level("INFO", "decentral_jax")
     runs = []
     for workers in map(on_one_device, (4, 2)):
         tx = optax.inject_hyperparams(optax.sgd)(workers.num_workers / 8)

@@ -1,12 +1,15 @@
 """States to save, and comparisons of what is restored, for tests of checkpoints."""
 
+import contextlib
+from pathlib import Path
+
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 
 import decentral_jax as dj
-from decentral_jax.checkpoints import Checkpoints
+from decentral_jax.checkpoints import Checkpoints, _lease
 
 
 def example_state(workers, tx=None):
@@ -44,7 +47,25 @@ def save(folder, workers, steps, **options):
 
 
 def names_in(folder):
-    return sorted(p.name for p in folder.iterdir())
+    """The names in a folder, without the lease of a job that is saving."""
+    names = (p.name for p in folder.iterdir())
+    return sorted(name for name in names if not name.startswith(_lease.PREFIX))
+
+
+@contextlib.contextmanager
+def another_job(folder, monkeypatch):
+    """Holds the lease of a folder, as a job on another machine does."""
+    monkeypatch.setattr(_lease, "RENEW_EVERY", 0.1)
+    if isinstance(folder, Path):
+        folder.mkdir(exist_ok=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(_lease, "_machine", lambda: "elsewhere")
+        lease = _lease.Lease(folder)
+        lease.acquire()
+    try:
+        yield
+    finally:
+        lease.release()
 
 
 def file_contents(folder):

@@ -10,9 +10,25 @@ import numpy as np
 import pytest
 
 import decentral_jax as dj
-from decentral_jax.checkpoints import Checkpoints
+from decentral_jax.checkpoints import Checkpoints, _bucket, _folder
+from tests.support.checkpoint_states import another_job
 
 URL = "gs://runs/a/run"
+
+
+def restore_from_a_cut_url(files, workers, rows):
+    """Follows the remedy for a checkpoint whose arrays Orbax wrote elsewhere."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(_folder, "cut_at_delimiter", lambda url: (url, ""))
+        Checkpoints("gs://runs/try#1", workers).save(1, workers.shard(rows))
+    with tempfile.TemporaryDirectory() as folder:
+        for source, target in ("runs/try#1/1/", ""), ("runs/try/", "state/"):
+            for name in files.find(source):
+                file = Path(folder, target + name.removeprefix(source))
+                file.parent.mkdir(parents=True, exist_ok=True)
+                file.write_bytes(files.cat_file(name))
+        restored = Checkpoints(folder, workers).restore(workers.shard(0 * rows))
+    np.testing.assert_array_equal(restored.state, rows)
 
 
 def main():
@@ -46,7 +62,19 @@ def main():
             check(checkpoints.restore(like), 2)
             checkpoints.save(3, workers.shard(rows + 3), data={"epoch": 3})
             check(checkpoints.restore(like), 3)
+            checkpoints.close()
             assert [Path(name).name for name in files.ls(URL)] == ["2", "3.1"]
+            check(Checkpoints(f"{URL}/2", workers).restore(like), 2)
+            with (
+                another_job(_bucket.BucketPath.of(URL), pytest.MonkeyPatch()),
+                pytest.raises(RuntimeError, match="another job is saving"),
+            ):
+                checkpoints.save(4, like)
+            files.rm_file(f"{URL}/2/state/_METADATA")
+            files.rm_file(f"{URL}/3.1/digests.json")
+            with pytest.raises(ValueError, match="none can be restored"):
+                checkpoints.restore(like)
+            restore_from_a_cut_url(files, workers, rows)
 
             async def forbidden(*_, **__):
                 raise OSError("Forbidden")
