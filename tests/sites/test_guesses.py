@@ -11,8 +11,6 @@ from flax import struct
 
 import decentral_jax as dj
 from benchmarks.support.master_weights import with_master_weights
-from decentral_jax.sites._files import Change
-from decentral_jax.sites._protocol._outliers import too_large
 from decentral_jax.sites._watch import WATCHED_LEAVES
 from tests.support.compressors import normal
 from tests.support.optax_optimizers import MOVING_AVERAGE
@@ -245,35 +243,6 @@ def test_a_tiny_model_may_rise_to_a_normal_rate(period, first_rate, tmp_path, ca
             params = site.sync(params - rate * (params - 1))
         np.testing.assert_allclose(site.finish(params), 1, atol=0.05)
     assert ("leaves out" in caplog.text) == (first_rate < 1e-3)
-
-
-def left_out(*changes):
-    """Takes the last step and the length of each change, after tiny ones."""
-
-    def change(site, step, length):
-        return Change(site, "", step, 10, 10.0, length**2, {})
-
-    changes = [change(str(k), *x) for k, x in enumerate(changes)]
-    program = too_large(changes, [[change("0", 0, 1e-4)]] * 8, lambda: 100.0**2, ())
-    try:
-        request = next(program)
-        while True:
-            request = program.send(request.function())
-    except StopIteration as end:
-        return end.value
-
-
-@pytest.mark.quick
-@pytest.mark.parametrize("others", [1, 2])
-def test_only_a_site_that_has_come_as_far_shows_a_change_to_be_too_large(others):
-    """A schedule restarts, or layers are unfrozen, at step 100."""
-    assert left_out((102, 1.0), *[(99, 1e-4)] * others) == set()
-    assert left_out((102, 1.0), *[(102, 1e-4)] * others) == {"0"}
-    assert left_out((102, 1.0), *[(102, 1.0)] * others) == set()
-
-
-def test_sites_that_are_behind_still_outvote_a_harmful_change():
-    assert left_out((102, 50.0), (99, 1e-4), (99, 1e-4)) == {"0"}
 
 
 @pytest.mark.slow

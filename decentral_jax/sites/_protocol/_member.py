@@ -262,12 +262,14 @@ class Member(Follower):
                 changes[site] = change
             else:
                 left_out[site] = "not finite"
-        recent = yield from self.recent_changes(self.position.round)
+        number, count = self.position.round, len(self.model.fragments)
         too_large = yield from _outliers.too_large(
             [*changes.values()],
-            recent,
+            (yield from self.recent_changes(number)),
             self.model.squared_norm,
-            self._retrying[self.position.round % len(self._retrying)],
+            self._retrying[number % count],
+            run_step=self.position.step,
+            earlier=range(number % count, number, count),
         )
         left_out |= dict.fromkeys(sorted(too_large), "too large")
         sound = {
