@@ -81,7 +81,7 @@ class Site:
         leaves may have any numeric dtype, and 64 MiB in all. Each site keeps its own
         while it trains, and the common model has those of one site.
       keep_every: Keeps the common model every so many steps, under names such as
-        "step-1000"; see `keep`.
+        "step-1000"; see `keep`. If the uploads cannot keep up, the site waits.
       must_match: What must be equal at all sites, by name, such as `{"base":
         frozen_params, "rate": 3e-4}`. A site with other values is refused.
       bytes_per_hour: A cap on the bytes of arrays that this site uploads and downloads,
@@ -195,7 +195,7 @@ class Site:
             else:
                 self._background = PeriodicBackground(*common)
             if keep_every:
-                self._background.keep_regularly(keep_every, self._copy_common)
+                self._background.keep_regularly(keep_every, self._copy_common, step)
             self._watch = Watch(self._tree)
 
         self._hosts.tell(connect)

@@ -86,5 +86,6 @@ class PeriodicBackground(Background[CommonModel, PeriodicMember]):
             )
         yield Compute(self.own.idle_rows.note_round)
         yield from self._resume()
+        yield from self._keep_common()
         is_due = _pacing.writes_snapshot(self.member.position, self._name)
         yield from self._save(is_due, _pacing.SNAPSHOT_ROUNDS)

@@ -78,7 +78,7 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
         self._keep_every: int | None = None
         self._first_step = 0  # of the run, not of this site
         self._num_steps: int | None = None
-        self._last_step = 0  # of the run, after the last round
+        self._kept_until = 0  # the last step that needs no further model
         self._task = driver.start(self._check(), FIRST_PATIENCE)
         self._saving = self._in_touch = self._task
 
@@ -113,9 +113,16 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
         self.model = model
         self.own = own
 
-    def keep_regularly(self, steps: int, copy_model: Callable[[], Sections]) -> None:
-        """Keeps the result of `copy_model` every so many steps of the run."""
+    def keep_regularly(
+        self, steps: int, copy_model: Callable[[], Sections], own_step: int = 0
+    ) -> None:
+        """Keeps the result of `copy_model` every so many steps of the run.
+
+        `own_step` is where the site begins. The run may jump there, without a model for
+        any multiple but the last.
+        """
         self._keep_every = steps
+        self._kept_until = own_step - own_step % steps - 1
         self._copy_model = copy_model
 
     def join(self, settings: Settings, untrained: bytes | None = None) -> None:
@@ -209,12 +216,13 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
         self._num_steps = settings.get("num_steps")
         self._in_touch = self._driver.start(self._presence.keep_in_touch())
         yield from self.member.start(first)
-        number, self._last_step, *_ = self.member.position
+        number, step, *_ = self.member.position
+        self._kept_until = max(self._kept_until, step)
         is_fork = "origin" in manifest
         recent = yield from self.member.recent_changes(number)
         steps = [change.steps for changes in recent for change in changes]
         period = max([settings["period"] or 0, *steps]) if number or is_fork else None
-        self.arrival = Arrival(self._last_step, period)
+        self.arrival = Arrival(step, period)
         self._driver.start(self._compile())
         yield from self._resume()
 
@@ -244,15 +252,8 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
         return verdict
 
     def _save(self, is_snapshot_due: bool, interval: int) -> Steps[None]:
-        """Starts to write what is due after a round; see `_snapshots`."""
-        number, step, *_ = self.member.position
-        # The model of the last step has all fragments of that step.
-        if step != self._num_steps or self.member.is_settled:
-            before, self._last_step = self._last_step, step
-        else:
-            before = step
-        if self._keep_every and step // self._keep_every > before // self._keep_every:
-            yield from self._keep_common(step - step % self._keep_every)
+        """Starts to write a snapshot, if one is due after a round; see `_snapshots`."""
+        number = self.member.position.round
         is_wanted = any(x < number for x in self._presence.wanted)
         if (is_snapshot_due or is_wanted) and self._saving.done():
             self._presence.wanted = []
@@ -263,17 +264,26 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
             self._saving = self._driver.start(steps, patience=self._timing.grace)
             self._saving.add_done_callback(_reporter("a snapshot"))
 
-    def _keep_common(self, step: int) -> Steps[None]:
-        name = f"step-{step}"
-        if sum(not x.done() for x in self._keeping) < MOST_KEEPING:
-            model = yield Compute(self._copy_model)
-            self.keep(name, model, self._last_step, math.inf, replaces=False)
-        else:
-            logger.warning(
-                "this site does not keep %r, because it still uploads earlier models: "
-                "pass a larger keep_every",
-                name,
-            )
+    def _keep_common(self) -> Steps[None]:
+        """Starts to keep the model for each multiple that the last round has passed.
+
+        If earlier models are still on their way, the site waits here, and falls behind.
+        """
+        every, step = self._keep_every, self.member.position.step
+        if not every:
+            return
+        # The model of the last step has all fragments of that step.
+        is_incomplete = step == self._num_steps and not self.member.is_settled
+        first = (self._kept_until // every + 1) * every
+        model = None
+        for multiple in range(first, step if is_incomplete else step + 1, every):
+            pauses = pauses_up_to(self._timing.poll)
+            while sum(not x.done() for x in [*self._keeping]) >= MOST_KEEPING:
+                yield Sleep(next(pauses))
+            if model is None:
+                model = yield Compute(self._copy_model)
+            self.keep(f"step-{multiple}", model, step, math.inf, replaces=False)
+            self._kept_until = multiple
 
 
 def _reporter(task: str) -> Callable[[concurrent.futures.Future], None]:

@@ -289,6 +289,8 @@ class StreamingBackground(Background[StreamedModel, StreamingMember]):
         kept = kept_share(max(len(record.changes), 1))
         arrivals = [(k % count, kept, has_changed) for k in rounds]
         is_missed = len(rounds) == 1 and not record.lists(self._name)
+        # Before the site hears of the round, after which it may leave.
+        yield from self._keep_common()
         self._note(arrivals, divergences, number if is_missed else None)
         self._agreement = self.model.fragments[number % count].agreement
         if offer and verdict.is_accepted:
