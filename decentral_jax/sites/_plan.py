@@ -1,7 +1,8 @@
 """Predicts the bytes and seconds of a run of sites, before it starts."""
 
+import dataclasses
 import math
-from typing import Any, NamedTuple, get_args
+from typing import Any, get_args
 
 from decentral_jax._core import worth
 from decentral_jax._core.checks import check_choice, check_int, check_interval
@@ -32,17 +33,8 @@ LEAST_CAP = 1e6  # bytes per hour; a smaller number is meant in another unit
 SMALLER_SHARES = {0.5: "half", 0.1: "a tenth"}
 
 
-class _Figures(NamedTuple):
-    sites: int
-    upload: float
-    download: float
-    snapshot: int
-    exchange_seconds: float
-    round_seconds: float
-    waiting: float
-
-
-class Plan(_Figures):
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Plan:
     """The result of `plan`: the traffic and duration of one exchange of the model.
 
     With a `period`, that is one round. Without one, it is one round of each fragment.
@@ -76,19 +68,25 @@ class Plan(_Figures):
       bytes_per_hour: The cap of this plan, if it has one.
     """
 
-    # Not fields of the tuple, which programs may unpack.
-    period: int | None = None
+    sites: int
+    upload: float
+    download: float
+    snapshot: int
+    exchange_seconds: float
+    round_seconds: float
+    waiting: float
+    period: int
+    cpu_seconds: float
+    stall_seconds: float
+    replay: float
     delay: int | None = None
-    cpu_seconds: float | None = None
-    stall_seconds: float | None = None
     requests: float | None = None
     worth: float | None = None
-    replay: float | None = None
     writes: float | None = None
     total_bytes: float | None = None
     total_requests: float | None = None
     price: float | None = None
-    cheaper: "dict[float, Plan] | None" = None
+    cheaper: "dict[float, Plan] | None" = dataclasses.field(default=None, hash=False)
     bytes_per_hour: float | None = None
 
     @property
@@ -98,11 +96,10 @@ class Plan(_Figures):
 
     def __str__(self) -> str:
         lines = self._about_rounds() if self.delay is None else self._about_streaming()
-        if self.cpu_seconds is not None:
-            lines.append(
-                f"An exchange takes about {self.cpu_seconds:.2g} s of a site's CPU, "
-                f"and stalls its loop for {self.stall_seconds:.2g} s."
-            )
+        lines.append(
+            f"An exchange takes about {self.cpu_seconds:.2g} s of a site's CPU, "
+            f"and stalls its loop for {self.stall_seconds:.2g} s."
+        )
         if self.worth is not None:
             lines.append(self._about_worth(self.worth))
         if self.price is not None:
@@ -152,7 +149,7 @@ class Plan(_Figures):
             f"{round(hourly * (self.requests or 0), -3):,.0f} requests.",
             f"A snapshot of {_size(self.snapshot)} is written every {SNAPSHOT_PERIODS} "
             "periods. A newcomer reads it, and replays up to "
-            f"{_size(self.replay or 0)} of later rounds.",
+            f"{_size(self.replay)} of later rounds.",
         ]
 
 
@@ -259,39 +256,41 @@ def plan(
     link = request_bytes(bandwidth, latency)
     settings = new_settings(leaves, None, period, num_steps, outer, None, {}, link)
     if period is not None:
-        result = _with_period(shapes, sites, bandwidth, compute, period)
-        result.stall_seconds = stall
-        return result
+        return _with_period(shapes, sites, bandwidth, compute, period, stall)
 
     def with_cap(cap: float) -> Plan:
         result = _streaming(settings, sites, bandwidth, compute, latency, cap, stall)
-        result.bytes_per_hour = cap if cap < math.inf else None
-        if num_steps is not None:
-            _add_whole_run(result, num_steps, prices)
-        return result
+        if num_steps is None:
+            return result
+        return _with_whole_run(result, num_steps, prices)
 
     result = with_cap(cap)
-    if num_steps is not None:
-        hourly = 3600 * _capped_bytes(result) / result.round_seconds
-        caps = {share: float(f"{share * hourly:.2g}") for share in SMALLER_SHARES}
-        result.cheaper = {k: with_cap(x) for k, x in caps.items() if x >= LEAST_CAP}
-    return result
+    if num_steps is None:
+        return result
+    counted = _capped_bytes(result.upload + result.download, result.snapshot, sites)
+    hourly = 3600 * counted / result.round_seconds
+    caps = {share: float(f"{share * hourly:.2g}") for share in SMALLER_SHARES}
+    cheaper = {share: with_cap(x) for share, x in caps.items() if x >= LEAST_CAP}
+    return dataclasses.replace(result, cheaper=cheaper)
 
 
-def _add_whole_run(result: Plan, num_steps: int, prices: _bill.Prices) -> None:
-    exchanges = num_steps / (result.period or 1)
-    result.worth = worth.of_sites(result.sites, exchanges)
-    result.total_bytes = exchanges * result.egress
-    result.total_requests = exchanges * result.sites * (result.requests or 0)
+def _with_whole_run(result: Plan, num_steps: int, prices: _bill.Prices) -> Plan:
+    exchanges = num_steps / result.period
+    total_bytes = exchanges * result.egress
+    total_requests = exchanges * result.sites * (result.requests or 0)
     writes = exchanges * result.sites * (result.writes or 0)
-    requests = _bill.Requests(writes, result.total_requests - writes)
-    result.price = prices.of(result.total_bytes, requests)
+    return dataclasses.replace(
+        result,
+        worth=worth.of_sites(result.sites, exchanges),
+        total_bytes=total_bytes,
+        total_requests=total_requests,
+        price=prices.of(total_bytes, _bill.Requests(writes, total_requests - writes)),
+    )
 
 
-def _capped_bytes(figures: _Figures) -> float:
+def _capped_bytes(traffic: float, snapshot: int, sites: int) -> float:
     """Returns those of a site's bytes in an exchange that a cap counts."""
-    snapshots = figures.snapshot / SNAPSHOT_PERIODS / figures.sites
-    return figures.upload + figures.download + snapshots
+    return traffic + snapshot / SNAPSHOT_PERIODS / sites
 
 
 def _traffic(
@@ -305,21 +304,31 @@ def _traffic(
 
 
 def _with_period(
-    shapes: list[Any], sites: int, bandwidth: float, compute: float, period: int
+    shapes: list[Any],
+    sites: int,
+    bandwidth: float,
+    compute: float,
+    period: int,
+    stall: float,
 ) -> Plan:
     layout = Layout([math.prod(shape) for shape in shapes])
     change, mean = sum(layout.part_bytes), sum(layout.merged_bytes)
     upload, download = _traffic(change, mean, sites, MOST_UNMERGED)
     exchange = (upload + download) / bandwidth
     seconds = max(period * compute, exchange)
-    waiting = 1 - period * compute / seconds
-    result = Plan(sites, upload, download, 8 * layout.size, exchange, seconds, waiting)
-    result.period = period
-    result.replay = SNAPSHOT_ROUNDS * (
-        sites * change if sites <= MOST_UNMERGED else mean
+    return Plan(
+        sites=sites,
+        upload=upload,
+        download=download,
+        snapshot=8 * layout.size,
+        exchange_seconds=exchange,
+        round_seconds=seconds,
+        waiting=1 - period * compute / seconds,
+        period=period,
+        cpu_seconds=CPU_WITH_PERIOD * layout.size / 1e9,
+        stall_seconds=stall,
+        replay=SNAPSHOT_ROUNDS * (sites * change if sites <= MOST_UNMERGED else mean),
     )
-    result.cpu_seconds = CPU_WITH_PERIOD * layout.size / 1e9
-    return result
 
 
 def _streaming(
@@ -341,23 +350,35 @@ def _streaming(
     cpu = size / 1e9 * (CPU_FLAT if settings["outer"] == "flat" else CPU_STREAMING)
     waits = count * latency * (ROUND_TRIPS_MERGED if is_merged else ROUND_TRIPS)
     exchange = (upload + download) / bandwidth + waits + cpu
-    figures = _Figures(sites, upload, download, 8 * size, exchange, 0.0, 0.0)
+    snapshot = 8 * size
+    counted = _capped_bytes(upload + download, snapshot, sites)
 
     # A round also waits until each site, at its own time, has ended a step.
     round_steps = max(exchange / count / compute + sites / (sites + 1), 1)
-    shortest = max(3600 * _capped_bytes(figures) / cap, stall / MOST_STALL - stall)
+    shortest = max(3600 * counted / cap, stall / MOST_STALL - stall)
     paying = paying_period(settings["num_steps"] or 0)
     period = math.ceil(max(count * round_steps, shortest / compute, paying))
     seconds = period * compute + stall
-    result = Plan(*figures._replace(round_seconds=seconds, waiting=stall / seconds))
-    result.period, result.delay = period, int(round_steps)
-    result.replay = SNAPSHOT_PERIODS * (mean if is_merged else sites * change)
-    result.cpu_seconds, result.stall_seconds = cpu, stall
 
     parts = sum(len(x.parts) for x in fragments) / count
     step_trips = compute / latency if latency else math.inf
     of_round = _bill.requests_of_round(parts, sites, is_merged, step_trips)
     in_time = _bill.requests_in_time(seconds, (period - count * round_steps) * compute)
-    result.writes = count * of_round.writes + in_time.writes
-    result.requests = result.writes + count * of_round.reads + in_time.reads
-    return result
+    writes = count * of_round.writes + in_time.writes
+    return Plan(
+        sites=sites,
+        upload=upload,
+        download=download,
+        snapshot=snapshot,
+        exchange_seconds=exchange,
+        round_seconds=seconds,
+        waiting=stall / seconds,
+        period=period,
+        cpu_seconds=cpu,
+        stall_seconds=stall,
+        replay=SNAPSHOT_PERIODS * (mean if is_merged else sites * change),
+        delay=int(round_steps),
+        requests=writes + count * of_round.reads + in_time.reads,
+        writes=writes,
+        bytes_per_hour=cap if cap < math.inf else None,
+    )

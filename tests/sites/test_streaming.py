@@ -1,6 +1,7 @@
 """`dj.sites.Site` without a period, on a folder: its mathematics and its files."""
 
 import contextlib
+import dataclasses
 import functools
 import json
 import logging
@@ -330,7 +331,10 @@ def test_the_plan_says_what_sites_are_worth_and_keeps_a_cap():
     hourly = 3600 * (capped.upload + capped.download) / capped.round_seconds
     assert 1.8e9 < hourly < 2e9
     assert capped.delay == plan().delay
-    assert len(tuple(capped)) == 7
+    assert dataclasses.asdict(capped)["bytes_per_hour"] == 2e9
+    assert len({plan(num_steps=500), plan(num_steps=500), capped}) == 2
+    with pytest.raises(dataclasses.FrozenInstanceError):
+        capped.period = 1
 
 
 @pytest.mark.quick
