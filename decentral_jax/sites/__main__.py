@@ -76,9 +76,6 @@ def _parser() -> argparse.ArgumentParser:
     add("--plot", type=Path, metavar="FILE", help="draw the rounds: .png, .svg, .pdf")
     add("--export", type=Path, metavar="FILE", help="write the model as safetensors")
     add("--fork", metavar="NEW", help="begin a run from the model, at an empty address")
-    # Scripts may use these abbreviations, which other options would make ambiguous.
-    add("--f", "--fo", dest="follow", action="store_true", help=argparse.SUPPRESS)
-    add("--p", dest="plot", type=Path, help=argparse.SUPPRESS)
 
     def group(title: str) -> Any:
         return parser.add_argument_group(title, argument_default=argparse.SUPPRESS)

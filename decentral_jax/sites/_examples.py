@@ -1,7 +1,7 @@
 """The examples at the numbered places of a run.
 
-The passes over the data follow each other, each in an order of its own. Sites of all
-versions must agree on these orders.
+The passes over the data follow each other, each in an order of its own. These orders must
+never change, because a stored run holds only places.
 """
 
 import concurrent.futures

@@ -39,10 +39,18 @@ formats from 2 may have them. A site without batches `leaves` a round, and may r
 
 The field "begun_by" of a manifest, if it is there, tells equal runs apart.
 
-If "outer" is "flat", `_arrays._bands` divides the model, and the format is at least 3.
-It is 4 if "streaming" has a "tile_width", or if "origin" has "data" to continue.
-It is 5 if "streaming" has "tables".
-A run has format 1 if it has a period, and none of the fields in `FIELDS_OF_FORMAT_2`.
+If "outer" is "flat", `_arrays._bands` divides the model.
+
+A new run has the newest format. Each format only adds fields to the manifest, so the
+fields decide how a run is read:
+
+| format | adds                                             |
+|--------|--------------------------------------------------|
+| 2      | "streaming", "untrained", "must_match", "origin" |
+| 3      | "flat" as "outer"                                |
+| 4      | "tile_width" in "streaming", "data" in "origin"  |
+| 5      | "tables" in "streaming"                          |
+
 The untrained leaves are one further section of the first model and of each snapshot.
 """
 
@@ -55,7 +63,6 @@ from decentral_jax._core.bounded_json import KIB, MIB, LimitError
 from decentral_jax.sites._protocol._requests import Oversized
 
 FORMATS = 1, 2, 3, 4, 5
-FIELDS_OF_FORMAT_2 = "streaming", "untrained", "must_match", "origin"  # in a manifest
 MANIFEST = "manifest.json"
 MANIFEST_COPY = "manifest.copy"
 MAX_JSON_BYTES = 64 * MIB  # of a manifest or a record
@@ -117,7 +124,7 @@ class Position(NamedTuple):
 
 
 def fields_of(value: Change | Position) -> dict[str, Any]:
-    """Returns the fields to store. Readers of format 1 refuse those of format 2."""
+    """Returns the fields to store, which are those that have a value."""
     return {name: x for name, x in value._asdict().items() if x is not None}
 
 

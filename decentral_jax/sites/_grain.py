@@ -61,7 +61,7 @@ def in_epoch(data: Any, epoch: int, reshuffles: bool, regroups: bool) -> Any:
       reshuffles: Whether shuffles get the order of that epoch, too, where this only
         permutes the result.
       regroups: Whether they also get it where this forms other groups of the records,
-        as stored runs of version 0.5.0 need.
+        as a run needs whose claims say so; see `Division.regroups`.
     """
     kind = type(data)
     # A program's own class may have a state, or other references to its parents.

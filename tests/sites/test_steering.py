@@ -64,8 +64,6 @@ def test_a_fork_trains_longer_and_leaves_the_old_run_untouched(period, tmp_path)
     assert dj.sites.fork(old, new, num_steps=8) == 4  # which changes nothing
     assert count_to(8, new, period=period, num_steps=8) == load(new) == 8
     assert contents(old) == before
-    # The release that reads only format 1 would begin this run at step 0.
-    assert json.loads((new / _files.MANIFEST).read_text())["format"] == 2
     for target, options in (new, {"num_steps": 9}), (old, {}), (new, {"at": 0}):
         with pytest.raises(ValueError, match="holds another run"):
             dj.sites.fork(old, target, **{"num_steps": 8} | options)
@@ -393,9 +391,6 @@ def test_an_export_can_have_dotted_names_and_an_earlier_model(tmp_path, capsys):
         with pytest.raises(SystemExit):
             run(tmp_path / "run", *words)
         assert f"{words[-2]} needs --" in capsys.readouterr().err
-    parsed = command._parser().parse_args(["run", "--p", "x.png"])
-    assert parsed.plot
-    assert command._parser().parse_args(["run", "--fo"]).follow
 
 
 @pytest.mark.slow

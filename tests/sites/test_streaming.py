@@ -160,7 +160,7 @@ def test_a_run_opens_by_the_numbers_of_its_manifest(outer, tmp_path, small_files
     np.testing.assert_allclose(
         safetensors.numpy.load_file(file)[""], expected, atol=1e-6
     )
-    assert manifest_of(tmp_path / "run")["format"] == 2
+    assert manifest_of(tmp_path / "run")["format"] == 5
 
 
 @pytest.mark.slow
@@ -353,10 +353,10 @@ def test_bad_arguments(options, message, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_run_with_a_period_keeps_format_1_and_its_fields(tmp_path):
+def test_a_run_with_a_period_has_the_newest_format_and_no_empty_fields(tmp_path):
     with contextlib.closing(Site(jnp.zeros(1), tmp_path, period=1)) as site:
         site.finish(site.sync(site.params + 1))
-    assert manifest_of(tmp_path)["format"] == 1
+    assert manifest_of(tmp_path)["format"] == 5
     stored = tmp_path / _files.record_key(0), tmp_path / _files.snapshot_key(1)
     content = b"".join(file.read_bytes() for file in stored)
     assert b"pace" not in content

@@ -1,8 +1,8 @@
-"""The numbers that give a run of format 1 its meaning. They must never change.
+"""The numbers that give a run with a period its meaning. They must never change.
 
 Whoever opens a run computes its model from the stored changes. With other numbers, the
-same files would give another model. `dj.send_less` has numbers of its own, so that it
-can be tuned. `_periodic._layout` has the sizes of the files.
+same files would give another model. So nothing here relies on a default, and
+`dj.send_less` has numbers of its own. `_periodic._layout` has the sizes of the files.
 """
 
 import numpy as np

@@ -1,6 +1,6 @@
 """Warns if the outer momentum rescales entries that a site does not train.
 
-The outer step of format 1 subtracts a multiple of each whole array from the momentum.
+The outer step with a period subtracts a multiple of each whole array from the momentum.
 That also moves unused rows of a table, or idle experts in a stack. A stored run must
 keep its model, so a site can only say that this happens.
 """

@@ -198,9 +198,7 @@ class Claims:
     @property
     def _stock_seconds(self) -> float:
         shares = self.division.shares
-        most = FIRST_STOCK
-        if all(share.lease for share in shares.values()):
-            most = min(max(STOCK_PER_AGE * self._age, FIRST_STOCK), MOST_STOCK)
+        most = min(max(STOCK_PER_AGE * self._age, FIRST_STOCK), MOST_STOCK)
         rates = {site: x.rate * x.batch_size for site, x in shares.items()}
         rates[self._site] = self._rate * self.stock.batch_size
         left = self.division.passes.places - self._read

@@ -45,7 +45,7 @@ def position_after(manifest: bytes, rounds: int) -> Steps[dict[str, Any]]:
     if not (count and (division := (yield from read_division(count - 1)))):
         raise ValueError(
             "the run does not tell which examples this model holds, because it had not "
-            "used site.batches by then, or only with version 0.4.0: leave out "
+            "used site.batches by then, or its claims do not name rounds: leave out "
             "continue_data, or stop the run and fork its present model."
         )
     for number in range(rounds)[-RECENT_ROUNDS:]:

@@ -60,7 +60,7 @@ class Share(NamedTuple):
     before: int  # batches that the site has read before these
     renewed: int = 0  # number of the site's last claim
     rate: float = 0.0  # batches per second; 0 if the site does not know yet
-    lease: float = 0.0  # seconds until its next claim; 0 if version 0.4.0 wrote this
+    lease: float = 0.0  # seconds until its next claim; 0 in a claim without "lease"
 
     def divided(self, batches: int) -> tuple[Spans, Self]:
         """Returns the places in the site's first batches, and the share after them."""
@@ -79,11 +79,11 @@ class Division(NamedTuple):
     skipped: int = 0  # examples with which a site has diverged
     inherited: int = 0  # examples that were done when the run was forked
     rounds: int | None = None  # after which the model holds what this says, if known
-    # Whether the shuffles of a dataset of Grain have a new order in each pass. With
-    # version 0.4.0 they had not, and its runs keep their place only if that stays so.
+    # Whether the shuffles of a dataset of Grain have a new order in each pass. A run
+    # whose claims have neither this field nor "rounds" keeps its place only without.
     reshuffles: bool = True
     # Whether that also holds for shuffles whose records are then grouped. It does only
-    # in the runs of version 0.5.0.
+    # in a run that began with claims that have "rounds", but no "reshuffles".
     regroups: bool = False
 
     @property
@@ -184,28 +184,20 @@ def progress_in(record: files.Record) -> dict[str, Progress]:
 
 
 def to_fields(division: Division) -> dict[str, Any]:
-    """Returns a division as JSON.
+    """Returns a division as JSON. The batch size in "passes" is the unit of its places.
 
-    Its places count batches while all sites have one size, as version 0.4.0 expects.
-    Otherwise, they count examples, and "passes" has the batch size 0, which it refuses.
+    That is always 0, for examples. Stored claims may also count batches.
     """
-    passes, _, fresh, returned, shares, *_ = division
-    size = passes.batch_size
-    spans = [range(fresh), *division.outstanding]
-    is_uniform = all(share.batch_size == size for share in shares.values())
-    is_uniform &= not any(span.start % size or span.stop % size for span in spans)
-    unit = size if is_uniform else 1
 
     def of_share(share: Share) -> dict[str, Any]:
         fields = share._asdict()
-        return {"batches": to_ends(fields.pop("places"), unit), **fields}
+        return {"batches": to_ends(fields.pop("places")), **fields}
 
     return division._asdict() | {
-        "passes": passes._replace(batch_size=size if is_uniform else 0)._asdict(),
-        "batch_size": size,
-        "fresh": fresh // unit,
-        "returned": to_ends(returned, unit),
-        "shares": {site: of_share(share) for site, share in shares.items()},
+        "passes": division.passes._replace(batch_size=0)._asdict(),
+        "batch_size": division.passes.batch_size,
+        "returned": to_ends(division.returned),
+        "shares": {site: of_share(share) for site, share in division.shares.items()},
     }
 
 
@@ -225,8 +217,7 @@ def from_fields(fields: Any) -> Division | None:
     try:
         passes = Passes(*(fields["passes"][name] for name in Passes._fields))
         unit = int(passes.batch_size) or 1
-        # "rounds" came with version 0.5.0, and "reshuffles" with 0.6.0.
-        is_of_0_5 = "rounds" in fields and "reshuffles" not in fields
+        shuffles_all = "rounds" in fields and "reshuffles" not in fields
         return Division(
             passes._replace(batch_size=int(fields.get("batch_size", unit))),
             int(fields["first_step"]),
@@ -236,8 +227,8 @@ def from_fields(fields: Any) -> Division | None:
             int(fields.get("skipped", 0)),
             int(fields.get("inherited", 0)),
             None if fields.get("rounds") is None else int(fields["rounds"]),
-            bool(fields.get("reshuffles", is_of_0_5)),
-            bool(fields.get("regroups", is_of_0_5)),
+            bool(fields.get("reshuffles", shuffles_all)),
+            bool(fields.get("regroups", shuffles_all)),
         )
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError):
         return None

@@ -142,14 +142,9 @@ def begin_run(
     yield from upload_sections(site, "first", first, digests["first"], poll)
     if untrained is not None:
         yield from upload(f"first/{digests['first_untrained']}", untrained, poll)
-    # Readers of format 1 must not open a run that they would misunderstand.
-    new = {name: settings.get(name) for name in files.FIELDS_OF_FORMAT_2}
-    number = 2 if settings["period"] is None or any(new.values()) else 1
-    if settings.get("outer") == "flat" or "data" in settings.get("origin", {}):
-        number = 5 if "tables" in settings.get("streaming", {}) else 4
-    stored = {name: x for name, x in settings.items() if x or name not in new}
     # With the site's random digits, no other run has this manifest.
-    proposal = files.to_json({"format": number, **stored, **digests, "begun_by": site})
+    fields = {"format": files.FORMATS[-1], **settings, **digests, "begun_by": site}
+    proposal = files.to_json(fields)
     content = yield from decide(files.MANIFEST, proposal, poll)
     yield Create(files.MANIFEST_COPY, content)
     unused = _first_files(digests) - _first_files(parse_manifest(content))

@@ -75,7 +75,7 @@ class Report(NamedTuple):
     is_prompt: float = 1.0  # 1 if the next round should wait for the site, else 0
     seconds: float = 0.0  # that the site needs for a step and an exchange
     # The seconds of a round below which further exchanges do not pay for the site. It
-    # is 0 if the site does not pause for this: without overlap, or in version 0.3.0.
+    # is 0 if the site does not pause for this, as without overlap.
     paying: float = 0.0
     stalling: float = 0.0  # and below which they would stall its loop too much
     # The rest is only shown to users.

@@ -37,8 +37,8 @@ def below(spans: Spans, end: float) -> Spans:
     return joined(range(span.start, int(min(span.stop, end))) for span in spans)
 
 
-def to_ends(spans: Spans, unit: int = 1) -> Ends:
-    return [[span.start // unit, span.stop // unit] for span in spans]
+def to_ends(spans: Spans) -> Ends:
+    return [[span.start, span.stop] for span in spans]
 
 
 def from_ends(ends: Iterable[Sequence[int]], unit: int = 1) -> Spans:
