@@ -1,7 +1,7 @@
 """The examples at the numbered places of a run.
 
-The passes over the data follow each other, each in an order of its own. These orders must
-never change, because a stored run holds only places.
+The passes over the data follow each other, each in an order of its own. These orders
+must never change, because a stored run holds only places.
 """
 
 import concurrent.futures

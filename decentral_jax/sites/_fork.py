@@ -158,7 +158,9 @@ def _begin(
         )
     model, name = _settings.new_model(settings), f"fork-{secrets.token_hex(4)}"
     for number, path in enumerate(settings["leaves"]):
-        model.set_leaf(number, source.leaf(path))
+        leaf = source.leaf(path)
+        _tree.check_finite(path, leaf)
+        model.set_leaf(number, leaf)
     untrained = {path: source.leaf(path) for path in settings["untrained"] or ()}
     new.run(check_store(name))
     new.run(

@@ -19,6 +19,7 @@ from decentral_jax.sites import _settings
 from decentral_jax.sites._arrays import _plain_model
 from decentral_jax.sites._arrays._plain_model import Likes
 from decentral_jax.sites._protocol import _kept
+from decentral_jax.sites._protocol._transfers import Sections
 from decentral_jax.sites._runtime import _leaves, _reader, _store, _tree
 from decentral_jax.sites._runtime._address import folder_of
 from decentral_jax.sites._runtime._reader import Reader, StoredModel, model_of
@@ -116,11 +117,24 @@ def keep(
                 "params must have all leaves of the run, with their dtypes: pass the "
                 "tree that the sites pass to Site."
             )
-        model = _plain_model.write(likes, lambda x: visit.hosts.gather(leaves[x]))
+        trained = visit.ask(lambda reader: reader.settings["leaves"])
+        model = to_keep(visit.hosts, leaves, trained)
         steps = _kept.write(
             secrets.token_hex(4), name, model, step, loss, _reader.RETRY
         )
         visit.ask(lambda reader: reader.run(steps))
+
+
+def to_keep(hosts: _leaves.OneProcess, leaves: _tree.Named, trained: Likes) -> Sections:
+    """Copies a model to the first process, unless it would replace one by NaN."""
+
+    def gather(name: str) -> np.ndarray:
+        leaf = hosts.gather(leaves[name])
+        if name in trained:
+            hosts.tell(lambda: _tree.check_finite(name, leaf))
+        return leaf
+
+    return _plain_model.write(_tree.likes_of(leaves), gather)
 
 
 def manifest_of(store: str | os.PathLike | Any) -> _settings.Settings | None:

@@ -16,7 +16,7 @@ from decentral_jax.sites._protocol._link import request_bytes
 from decentral_jax.sites._protocol._pace import MOST_STALL, paying_period
 from decentral_jax.sites._protocol._streaming_member import SNAPSHOT_PERIODS
 from decentral_jax.sites._runtime._tree import describe
-from decentral_jax.sites._settings import Outer, Settings, new_settings
+from decentral_jax.sites._settings import DEFAULT_OUTER, Outer, Settings, new_settings
 
 # Seconds per billion parameters for which an exchange of the whole model keeps one core
 # busy. From `benchmarks.sites.real_size`, on two slow cores.
@@ -186,7 +186,7 @@ def plan(
     num_steps: int | None = None,
     latency: float = 0.06,
     bytes_per_hour: float | None = None,
-    outer: Outer = "adaptive",
+    outer: Outer = DEFAULT_OUTER,
     price_per_gb: float = 0.09,
     price_per_million_writes: float = 5.0,
     price_per_million_reads: float = 0.4,

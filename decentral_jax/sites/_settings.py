@@ -24,6 +24,7 @@ Outer = Literal["adaptive", "average", "flat"]
 Settings = dict[str, Any]
 AnyModel = CommonModel | StreamedModel
 
+DEFAULT_OUTER: Outer = "adaptive"  # of a new run
 DTYPES = "float32", "bfloat16", "float16"  # of trained leaves
 LARGEST_SIZE = 2**26  # of the numbers in `Sizes`
 MOST_ITERATIONS = 100  # of the flat rule

@@ -25,6 +25,7 @@ from decentral_jax.sites import _mistakes, _schedules, _settings
 from decentral_jax.sites._arrays import _host, _plain_model
 from decentral_jax.sites._batches import Batches
 from decentral_jax.sites._examples import Examples, Order, numbers_at
+from decentral_jax.sites._models import to_keep
 from decentral_jax.sites._periodic._background import PeriodicBackground
 from decentral_jax.sites._periodic._exchange import Period
 from decentral_jax.sites._plan import checked_cap
@@ -67,7 +68,7 @@ class Site:
       params: Pytree of float32, bfloat16, or float16 arrays, with any sharding, such as
         `nnx.state(model, nnx.Param)`. Its structure, shapes, and dtypes must be the
         same at all sites. A new run begins with the `params` of whichever site first
-        finishes uploading them.
+        finishes uploading them, and its trained leaves must be finite.
       store: The path of a folder, a URL such as "s3://bucket/run", "gs://bucket/run",
         or "az://container/run", or a store object of obstore. For a URL, the keys come
         from :doc:`environment variables </stores>`.
@@ -91,7 +92,8 @@ class Site:
         momentum term, and "average" does not. With a `period` and SGD, pass "average".
         "flat" is the rule of `dj.flat_exchange`, for long runs without a `period`. For
         it, pass the optimizer that you have tuned on *one* machine, with its weight
-        decay divided by the number of sites. All sites must pass the same value.
+        decay divided by the number of sites. If you leave it out, the site
+        follows its run, and begins a new one with "adaptive".
       overlap: Whether to keep training during an exchange. With False, `sync` waits for
         each exchange to end.
       quorum: Number of sites that must upload a change before a round can end. If too
@@ -145,7 +147,7 @@ class Site:
         keep_every: int | None = None,
         must_match: Mapping[str, Any] | None = None,
         bytes_per_hour: float | None = None,
-        outer: Outer = "adaptive",
+        outer: Outer | None = None,
         overlap: bool = True,
         quorum: int = 1,
         grace: float = 60.0,
@@ -162,7 +164,8 @@ class Site:
         if keep_every is not None:
             keep_every = check_int("keep_every", keep_every, minimum=1)
         cap = checked_cap(bytes_per_hour, period)
-        check_choice("outer", outer, get_args(Outer))
+        if outer is not None:
+            check_choice("outer", outer, get_args(Outer))
         overlap = check_bool("overlap", overlap)
         timing = Timing(
             check_int("quorum", quorum, minimum=1),
@@ -198,24 +201,38 @@ class Site:
                 self._background.keep_regularly(keep_every, self._copy_common, step)
             self._watch = Watch(self._tree)
 
-        self._hosts.tell(connect)
-        self._is_open = True
-        try:
-            stored = self._read_manifest()
+        def join(stored: _settings.Settings) -> None:
+            rule = outer or stored.get("outer", _settings.DEFAULT_OUTER)
             request_bytes = None
             if not stored:
                 check_first_step(step, 0, num_steps, None)
-                if outer == "flat" and period is None:
+                if rule == "flat" and period is None:
                     request_bytes = self._agree_on_link()
             likes = self._tree.trained, self._tree.untrained
             self._settings = _settings.new_settings(
-                *likes, period, num_steps, outer, must_match, stored, request_bytes
+                *likes, period, num_steps, rule, must_match, stored, request_bytes
             )
             kind = Stream if period is None else Period
             self._exchange = kind(self.name, self._tree, self._hosts, self._background)
             self._exchange.prepare(self._settings, overlap, step)
             self._pacing = self._exchange.pacing
             self._exchange.join(self._settings, self._tree.take_apart(params))
+
+        self._hosts.tell(connect)
+        self._is_open = True
+        try:
+            stored = self._read_manifest()
+            try:
+                join(stored)
+            except ValueError:
+                # Another site may have begun the run meanwhile, with another rule.
+                if stored or outer:
+                    raise
+                self._hosts.tell(lambda: self._background.check_again())
+                stored = self._read_manifest()
+                if not stored or stored["outer"] == _settings.DEFAULT_OUTER:
+                    raise
+                join(stored)
             self._greet(params, step)
         except BaseException:
             self._close(waits=False)
@@ -439,7 +456,8 @@ class Site:
 
         Args:
           name: A letter, followed by up to 59 letters, digits, "-", or "_".
-          params: The model, such as the `Site.params` that you have just evaluated.
+          params: The model, such as the `Site.params` that you have just evaluated. Its
+            trained leaves must be finite.
           loss: Any measure of which less is better. Pass it after every evaluation: a
             model that is worse than the kept one is not uploaded.
         """
@@ -447,8 +465,7 @@ class Site:
         name, leaves = _kept.checked_name(name), self._tree.checked(params)
         loss = self._hosts.tell(lambda: _kept.checked_loss(loss))
         wait_until(self._hosts, lambda seconds: self._background.may_keep(seconds))
-        likes = _settings.all_likes(self._settings)
-        model = _plain_model.write(likes, lambda x: self._hosts.gather(leaves[x]))
+        model = to_keep(self._hosts, leaves, self._tree.trained)
         self._hosts.tell(lambda: self._background.keep(name, model, self.step, loss))
 
     def finish(self, params: PyTree) -> PyTree:

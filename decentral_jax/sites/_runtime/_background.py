@@ -100,6 +100,10 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
         troubles = {f"trouble/{name}": 1 for name in self.troubles.present}
         return {**dataclasses.asdict(self._driver.traffic), **troubles}
 
+    def check_again(self) -> None:
+        """Starts to check the store once more, which renews `stored`."""
+        self._task = self._driver.start(self._check(), FIRST_PATIENCE)
+
     def agree_on_link(self) -> None:
         """Starts to find `request_bytes`, for a new run."""
 

@@ -17,7 +17,12 @@ from decentral_jax.sites._files import MAX_HEADER_BYTES, to_json
 from decentral_jax.sites._protocol._pacing import Counter
 from decentral_jax.sites._runtime import _leaves
 from decentral_jax.sites._runtime._background import Background
-from decentral_jax.sites._runtime._tree import ModelTree, Named, make_leaves
+from decentral_jax.sites._runtime._tree import (
+    ModelTree,
+    Named,
+    check_finite,
+    make_leaves,
+)
 from decentral_jax.sites._settings import Settings
 
 BackgroundKind = TypeVar("BackgroundKind", bound=Background)
@@ -87,7 +92,14 @@ class Exchange(abc.ABC, Generic[BackgroundKind, PacingKind, ActionKind]):
 
     def join(self, settings: Settings, leaves: Named) -> None:
         """Joins the run, or begins it with these leaves."""
-        self._give(leaves, lambda *leaf: self._background.model.set_leaf(*leaf))
+        names = list(self._numbers)
+
+        def set_leaf(number: int, leaf: np.ndarray) -> None:
+            if not self._background.stored:  # or else only its shape matters
+                check_finite(names[number], leaf)
+            self._background.model.set_leaf(number, leaf)
+
+        self._give(leaves, set_leaf)
         untrained = self._gather_untrained(leaves)
         content = _plain_model.to_bytes(untrained) if untrained else None
         self._hosts.tell(lambda: self._background.join(settings, content))

@@ -48,6 +48,16 @@ def describe(params: PyTree) -> Likes:
     return _checked_trained(likes_of(named(params)))
 
 
+def check_finite(name: str, leaf: np.ndarray) -> None:
+    """Raises for a trained leaf with which no run may begin, and which none keeps."""
+    if not np.isfinite(leaf).all():
+        raise ValueError(
+            f"the model has NaN or infinity in {name or 'params'!r}, so no step could "
+            "train it: pass a sound model, or mark a leaf that is not trained with "
+            "untrained."
+        )
+
+
 def make_leaves(likes: Likes, make: Callable[[str], Any]) -> Named:
     """Makes each leaf from its name."""
     release_free_memory()

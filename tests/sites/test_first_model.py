@@ -1,0 +1,72 @@
+"""With which model and which rule a run begins, and what a later site follows."""
+
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import decentral_jax as dj
+from decentral_jax.sites._models import manifest_of
+from decentral_jax.sites._runtime._exchange import Exchange
+from tests.support.sites.counting import PERIODS, ZEROS, Site, count_to, value
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("wrong", "dtype"), [(np.nan, "float32"), (-np.inf, jnp.bfloat16)]
+)
+@PERIODS
+def test_a_model_that_is_not_finite_enters_no_store(period, wrong, dtype, tmp_path):
+    run, fork = tmp_path / "run", tmp_path / "fork"
+    sound = {"w": ZEROS.astype(dtype), "lowest": np.full(1, np.inf, "float32")}
+    spoiled = sound | {"w": sound["w"].copy()}
+    spoiled["w"][-1, -1] = wrong
+    options = {"period": period, "untrained": {"w": False, "lowest": True}}
+    refused = {"expected_exception": ValueError, "match": "NaN or infinity in 'w'"}
+
+    with pytest.raises(**refused):
+        Site(spoiled, run, **options)
+    assert manifest_of(run) is None
+    with Site(sound, run, **options) as site:
+        site.keep("last", sound)
+        with pytest.raises(**refused):
+            site.keep("last", spoiled)
+    with pytest.raises(**refused):
+        dj.sites.keep(run, "last", spoiled, step=1)
+    assert not dj.sites.load(run, like=sound, at="last")["w"].any()
+    with pytest.raises(**refused):
+        dj.sites.fork(run, fork, params=spoiled)
+    assert manifest_of(fork) is None
+    # A site that joins gives only the shapes.
+    with Site(spoiled, run, **options) as site:
+        assert not site.params["w"].any()
+
+
+@pytest.mark.parametrize(
+    ("period", "outer"), [(None, "average"), (2, "average"), (None, "flat")]
+)
+def test_a_site_without_outer_follows_its_run(period, outer, tmp_path):
+    Site(ZEROS + 1, tmp_path, period=period, outer=outer).close()
+    with dj.sites.Site(ZEROS, tmp_path, period=period) as site:
+        assert (site._settings["outer"], value(site.params)) == (outer, 1)
+    with pytest.raises(ValueError, match=f"the run has outer = '{outer}'"):
+        Site(ZEROS, tmp_path, period=period, outer="adaptive")
+
+
+def test_a_new_run_is_adaptive(tmp_path):
+    dj.sites.Site(ZEROS, tmp_path).close()
+    assert manifest_of(tmp_path)["outer"] == "adaptive"
+
+
+@PERIODS
+def test_a_site_follows_a_run_that_begins_while_it_starts(
+    period, tmp_path, monkeypatch
+):
+    join = Exchange.join
+
+    def overtaken(*arguments):
+        monkeypatch.setattr(Exchange, "join", join)
+        count_to(2, tmp_path, period=period, outer="average")
+        join(*arguments)
+
+    monkeypatch.setattr(Exchange, "join", overtaken)
+    assert count_to(4, tmp_path, period=period, outer=None) == 4
