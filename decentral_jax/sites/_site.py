@@ -21,7 +21,7 @@ from decentral_jax._core.checks import (
     check_interval,
 )
 from decentral_jax._core.numbers import PyTree
-from decentral_jax.sites import _mistakes, _schedules, _settings
+from decentral_jax.sites import _schedules, _settings
 from decentral_jax.sites._arrays import _host, _plain_model
 from decentral_jax.sites._batches import Batches
 from decentral_jax.sites._examples import Examples, Order, numbers_at
@@ -33,6 +33,7 @@ from decentral_jax.sites._protocol import _kept
 from decentral_jax.sites._protocol._division import Passes
 from decentral_jax.sites._protocol._member import Timing
 from decentral_jax.sites._protocol._pacing import Action, check_first_step
+from decentral_jax.sites._protocol._review import check_progress
 from decentral_jax.sites._protocol._spans import Spans, from_ends
 from decentral_jax.sites._protocol._transfers import Sections
 from decentral_jax.sites._runtime import _leaves
@@ -185,7 +186,6 @@ class Site:
         self._alignments = 0
         self._first_step = step
         self._steps_taken = 0
-        self._has_seen_optimizer = False
         self._needs_new_optimizer = False
         self._has_given_batch = False  # since the last step
         self._has_ended_batches = False
@@ -374,9 +374,7 @@ class Site:
                 "run too fast: call site.align and site.sync once per update, and not "
                 "once per micro-batch."
             )
-        opt_state = _schedules.with_schedules_at(opt_state, self.step)
-        self._look_at_optimizer(opt_state)
-        return opt_state
+        return _schedules.with_schedules_at(opt_state, self.step)
 
     def sync(
         self,
@@ -421,7 +419,10 @@ class Site:
             with contextlib.suppress(ValueError):
                 self._tree.take_apart(params)
         if is_own_start:
-            _mistakes.report_own_start()
+            logger.info(
+                "this site has taken a step from its own params, and continues from "
+                "the common model instead: start your loop with params = site.params"
+            )
             params = self.params
             leaves = jax.tree.leaves(params)
         self._exchange.note_step(weight, metrics)
@@ -438,13 +439,13 @@ class Site:
             self._watch.note_exchange(params)
         del given, leaves
         if self._is_preempted():
-            logger.warning("this site has got SIGTERM, and hands in its work")
+            logger.info("this site has got SIGTERM, and hands in its work")
             self._leave_and_end(params)
         self._needs_new_optimizer = False
         if self._pacing.has_diverged:
             reviewer: Any = self._hosts.is_first and self._background.reviewer
             self._needs_new_optimizer = self._hosts.tell(lambda: reviewer.take_advice())
-            _mistakes.check_progress(self._hosts.tell(lambda: reviewer.fruitless))
+            check_progress(self._hosts.tell(lambda: reviewer.fruitless))
         return params
 
     def keep(self, name: str, params: PyTree, *, loss: float | None = None) -> None:
@@ -526,8 +527,11 @@ class Site:
         was_open, self._is_open = self._is_open, False
         try:
             if was_open and self._hosts.is_first:
-                if waits:
-                    _mistakes.report_unsent(self._pacing.unsent)
+                if waits and self._pacing.unsent:
+                    _report_lost_steps(
+                        f"it closes with up to {self._pacing.unsent} unsent ones. End "
+                        "with site.finish(params), or with site.leave(params)"
+                    )
                 self._background.close(waits=waits)
         finally:
             if self._preemption:
@@ -556,7 +560,11 @@ class Site:
         differs = self._hosts.tell(lambda: self._watch.note_start(leaves, common_leaf))
         self._may_start_wrong = differs  # until the first step
         if self._hosts.is_first and arrival.step >= (num_steps or math.inf):
-            _mistakes.report_ended_run()
+            logger.warning(
+                "this run has already ended, so the site gets its last model, which "
+                "any further step would change: for a new run, pass another address. "
+                "dj.sites.load only reads the model, and dj.sites.fork trains on"
+            )
         self._preemption = preemption = Preemption(self._sigterm_seconds, self._give_up)
         self._hears_sigterm = self._hosts.tell(lambda: preemption.is_listening)
 
@@ -608,13 +616,6 @@ class Site:
             # Another tree, or donated arrays: an error only if they are needed.
             return False
 
-    def _look_at_optimizer(self, opt_state: PyTree) -> None:
-        """Warns once of a schedule-free optimizer, which undoes exchanges slowly."""
-        if self._hosts.is_first and not self._has_seen_optimizer:
-            self._has_seen_optimizer = True
-            if _schedules.has_unfollowed_model(opt_state):
-                _mistakes.report_schedule_free()
-
     def _carry_out(self, actions: Iterator[Any], params: PyTree) -> PyTree:
         """Carries out the actions after a step, and returns the site's parameters."""
         given: Named | None = None
@@ -638,7 +639,11 @@ class Site:
     ) -> None:
         self._check_usable(params)
         if self._is_earlier(params):
-            _mistakes.report_earlier_model()
+            _report_lost_steps(
+                "these params are of an earlier step, so it ends with the common "
+                "model. To go back to a model, pass it to site.keep, and get it with "
+                "dj.sites.load or dj.sites.fork"
+            )
             self._exchange.forget_steps()
             params = self.params
         elif self._is_own_start(params):  # so the site has taken no step
@@ -659,9 +664,7 @@ class Site:
         try:
             self._share_last_steps(self._pacing.hand_in, params)
         except NoQuorumError:
-            logger.warning(
-                "this site leaves without a quorum, and loses its last steps"
-            )
+            _report_lost_steps("it leaves without a quorum")
             return False
         finally:
             self._exchange.is_leaving = False
@@ -685,9 +688,13 @@ class Site:
         end_process()
 
     def _give_up(self) -> None:
-        logger.warning("after SIGTERM, this site ends before it has handed in all work")
+        _report_lost_steps("sigterm_seconds have passed before it could hand them in")
         if self._hosts.is_first:
             self._background.announce_leaving()
+
+
+def _report_lost_steps(cause: str) -> None:
+    logger.warning("the last steps of this site are lost: %s", cause)
 
 
 def _checked_name(name: str | None) -> str:

@@ -3,6 +3,7 @@
 import array
 import collections
 import enum
+import logging
 import math
 from collections.abc import Callable
 from typing import Any
@@ -11,10 +12,11 @@ import jax
 import numpy as np
 
 from decentral_jax._core.numbers import PyTree, undoes
-from decentral_jax.sites import _mistakes
 from decentral_jax.sites._runtime import _samples
 from decentral_jax.sites._runtime._samples import Sample, first_shard, first_shard_of
 from decentral_jax.sites._runtime._tree import ModelTree, Named
+
+logger = logging.getLogger("decentral_jax.sites")
 
 # A site warns when a leaf's undone exchanges outnumber its others by so many. A step
 # can lead a leaf of few entries back by chance, so such a leaf needs more.
@@ -166,7 +168,13 @@ class Watch:
             most = MOST_UNDONE_IF_SMALL if self._sizes[name] < SMALL else MOST_UNDONE
             if self._undone[name] >= most:
                 self._has_reported_undoing = True
-                _mistakes.report_undone_exchanges(name)
+                logger.warning(
+                    "this site's steps undo what the exchanges bring to %r, so the run "
+                    "may end worse than one machine. Continue from the result of "
+                    "site.sync. If the optimizer holds master weights, wrap it in "
+                    "dj.follow_exchanges, or give Site these weights",
+                    name,
+                )
                 return
 
 

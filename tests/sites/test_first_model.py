@@ -21,19 +21,19 @@ def test_a_model_that_is_not_finite_enters_no_store(period, wrong, dtype, tmp_pa
     spoiled = sound | {"w": sound["w"].copy()}
     spoiled["w"][-1, -1] = wrong
     options = {"period": period, "untrained": {"w": False, "lowest": True}}
-    refused = {"expected_exception": ValueError, "match": "NaN or infinity in 'w'"}
+    message = "NaN or infinity in 'w'"
 
-    with pytest.raises(**refused):
+    with pytest.raises(ValueError, match=message):
         Site(spoiled, run, **options)
     assert manifest_of(run) is None
     with Site(sound, run, **options) as site:
         site.keep("last", sound)
-        with pytest.raises(**refused):
+        with pytest.raises(ValueError, match=message):
             site.keep("last", spoiled)
-    with pytest.raises(**refused):
+    with pytest.raises(ValueError, match=message):
         dj.sites.keep(run, "last", spoiled, step=1)
     assert not dj.sites.load(run, like=sound, at="last")["w"].any()
-    with pytest.raises(**refused):
+    with pytest.raises(ValueError, match=message):
         dj.sites.fork(run, fork, params=spoiled)
     assert manifest_of(fork) is None
     # A site that joins gives only the shapes.

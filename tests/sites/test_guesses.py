@@ -13,7 +13,6 @@ import decentral_jax as dj
 from benchmarks.support.master_weights import with_master_weights
 from decentral_jax.sites._watch import WATCHED_LEAVES
 from tests.support.compressors import normal
-from tests.support.optax_optimizers import MOVING_AVERAGE
 from tests.support.sites.counting import PERIODS, SHAPE, ZEROS, Site
 from tests.support.sites.threads import in_threads
 
@@ -21,11 +20,7 @@ pytestmark = pytest.mark.usefixtures("standard_promotion")
 
 START = normal(SHAPE, seed=1000)
 MASTER = with_master_weights(optax.sgd(0.01))
-SCHEDULE_FREE = optax.contrib.schedule_free_sgd(0.01)
-UNDONE, HELD = (
-    "undo what the exchanges bring",
-    "holds a model that exchanges do not reach",
-)
+UNDONE = "undo what the exchanges bring"
 
 
 @jax.numpy_dtype_promotion("standard")  # also in threads
@@ -34,7 +29,7 @@ def step(tx, params, state, grads):
     return optax.apply_updates(params, updates), state
 
 
-def train_two(folder, period, tx, *, aligns, steps=40):
+def train_two(folder, period, tx, steps=40):
     """Two sites are pulled apart, so that each exchange moves them."""
     take_step = jax.jit(functools.partial(step, tx))
 
@@ -44,7 +39,6 @@ def train_two(folder, period, tx, *, aligns, steps=40):
             state = tx.init(params)
             while site.step < steps:
                 grads = normal(SHAPE, seed=i) + normal(SHAPE, seed=site.step + 99 * i)
-                state = site.align(state) if aligns else state
                 params, state = take_step(params, state, grads)
                 params = site.sync(params)
             site.finish(params)
@@ -61,23 +55,8 @@ def train_two(folder, period, tx, *, aligns, steps=40):
 @PERIODS
 def test_steps_that_undo_exchanges_are_named(period, follows, tmp_path, caplog):
     tx = dj.follow_exchanges(MASTER) if follows else MASTER
-    train_two(tmp_path, period, tx, aligns=False)
+    train_two(tmp_path, period, tx)
     assert [UNDONE in x for x in caplog.messages] == [True] * 2 * (not follows)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("tx", "is_held"),
-    [
-        (SCHEDULE_FREE, True),
-        (dj.follow_exchanges(SCHEDULE_FREE), False),
-        (optax.chain(optax.adam(0.01), MOVING_AVERAGE), False),
-    ],
-    ids=["schedule-free", "following", "moving average"],
-)
-def test_a_model_in_the_aligned_state_is_named(tx, is_held, tmp_path, caplog):
-    train_two(tmp_path, None, tx, aligns=True, steps=6)
-    assert [HELD in x for x in caplog.messages] == [True] * 2 * is_held
 
 
 @pytest.mark.slow
@@ -155,6 +134,7 @@ def test_finish_takes_new_values_for_no_earlier_model(period, tmp_path, caplog):
 
 
 def test_an_own_start_shows_also_if_the_first_rows_are_equal(tmp_path, caplog):
+    caplog.set_level("INFO", "decentral_jax.sites")
     trained = ZEROS + (np.arange(8) > 0)[:, None].astype("float32")
     with Site(ZEROS, tmp_path) as site:
         site.finish(site.sync(site.params + 10 * trained))
@@ -243,22 +223,3 @@ def test_a_tiny_model_may_rise_to_a_normal_rate(period, first_rate, tmp_path, ca
             params = site.sync(params - rate * (params - 1))
         np.testing.assert_allclose(site.finish(params), 1, atol=0.05)
     assert ("leaves out" in caplog.text) == (first_rate < 1e-3)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["signs", "rounding", "one fragment"])
-def test_sites_with_other_batches_are_no_twins(kind, tmp_path, caplog):
-    def train(i):
-        with Site(ZEROS + 1, tmp_path, quorum=2) as site:
-            params = site.params
-            while site.step < 6:
-                own = np.sign(normal(SHAPE, seed=site.step + 99 * i)) / 64
-                if kind == "rounding":
-                    own = ZEROS + 2**-23
-                elif kind == "one fragment":
-                    own[:4] = 2**-6
-                params = site.sync(params + own)
-            site.finish(params)
-
-    in_threads(train, 2)
-    assert "are equal" not in caplog.text

@@ -53,6 +53,18 @@ def test_a_slow_upload_costs_no_model(period, tmp_path, monkeypatch):
         assert dj.sites.load(tmp_path, like=ZEROS, at=f"step-{step}").max() == step
 
 
+def test_a_site_that_fails_names_the_model_that_it_could_not_save(
+    tmp_path, monkeypatch, caplog
+):
+    has_ended = threading.Event()
+    before_writes(monkeypatch, "models/", lambda: has_ended.wait(60))
+    site = Site(ZEROS, tmp_path, grace=0.01)
+    site.keep("best", ZEROS)
+    site.__exit__(KeyError)
+    has_ended.set()
+    assert "the model 'best' has not been saved: the site has ended" in caplog.text
+
+
 @PERIODS
 def test_steps_before_the_first_one_have_no_models(period, tmp_path):
     count_to(1012, tmp_path, period=period, keep_every=10, step=1005)

@@ -59,6 +59,7 @@ def test_a_spike_beside_one_other_site_is_named(
     period, model, is_named, tmp_path, caplog
 ):
     """It is no longer than the first changes. In a large model, it is harmless."""
+    caplog.set_level("INFO", "decentral_jax.sites")
 
     def train(i):
         with Site(ZEROS + model, tmp_path, period=period, quorum=2) as site:
@@ -76,13 +77,14 @@ def test_a_spike_beside_one_other_site_is_named(
 @pytest.mark.slow
 @PERIODS
 def test_a_lone_site_may_raise_its_rate_and_is_told(period, tmp_path, caplog):
+    caplog.set_level("INFO", "decentral_jax.sites")
     with Site(ZEROS + 100, tmp_path, period=period) as site:
         params = site.params
         while site.step < 12:
             params = site.sync(params + (1 if site.step >= 8 else 2**-10))
         np.testing.assert_allclose(site.finish(params), 104, atol=0.02)
-    assert "more than 20 times as large" in caplog.text
-    assert f"--fork NEW --at {8 // (period or 1)}." in caplog.messages[0]
+    first, *_ = (x for x in caplog.messages if "more than 20 times as large" in x)
+    assert f"--fork NEW --at {8 // (period or 1)}." in first
     assert "leaves out" not in caplog.text
 
 
@@ -175,6 +177,7 @@ def test_a_stale_step_is_refused(period, tmp_path):
 @pytest.mark.slow
 @PERIODS
 def test_a_site_that_forgets_the_common_model_gets_it(period, tmp_path, caplog):
+    caplog.set_level("INFO", "decentral_jax.sites")
     count_to(10, tmp_path, period=period)
     with Site(ZEROS, tmp_path, period=period) as site:
         assert value(site.params) == 10  # a look does not suffice
@@ -189,10 +192,11 @@ def test_a_site_that_forgets_the_common_model_gets_it(period, tmp_path, caplog):
 def test_a_site_may_start_from_its_own_copy_of_the_common_model(
     period, tmp_path, caplog
 ):
+    caplog.set_level("INFO", "decentral_jax.sites")
     for start in range(2):
         with Site(ZEROS + start, tmp_path, period=period) as site:
             assert value(site.finish(site.sync(ZEROS + start + 1))) == start + 1
-    assert not caplog.text
+    assert "its own params" not in caplog.text
 
 
 @pytest.mark.slow
@@ -228,7 +232,7 @@ def test_leave_hands_in_the_steps_that_close_loses(period, tmp_path, caplog):
     assert not (tmp_path / "snapshots").exists()
     with Site(ZEROS, tmp_path, period=options["period"]) as site:
         site.sync(site.params + 1)
-    assert "up to 1 of its last steps are lost" in caplog.text
+    assert "are lost: it closes with up to 1 unsent" in caplog.text
 
 
 @pytest.mark.sample(3)
@@ -258,11 +262,6 @@ def test_leave_gives_up_without_a_quorum(period, tmp_path, caplog, monkeypatch):
     ) as site:
         site.leave(site.sync(site.params + 1))
     assert "leaves without a quorum" in caplog.text
-
-
-def test_sites_with_equal_batches_are_told_once(tmp_path, caplog):
-    in_threads(lambda _: count_to(6, tmp_path, period=2, quorum=2), 2)
-    assert caplog.text.count("give each site other batches") == 2
 
 
 @PERIODS

@@ -114,7 +114,7 @@ def test_one_snapshot_stays_for_each_doubling_of_the_age():
 
 @pytest.mark.quick
 @PERIODS
-def test_a_name_holds_the_best_model_or_the_latest(period, tmp_path, caplog):
+def test_a_name_holds_the_best_model_or_the_latest(period, tmp_path):
     with Site(ZEROS, tmp_path, period=period) as site:
         params = site.params
         for loss in 3.0, jnp.array(-1e-30), 2.0:
@@ -125,8 +125,10 @@ def test_a_name_holds_the_best_model_or_the_latest(period, tmp_path, caplog):
     # A site that starts again does not know the best loss so far.
     with Site(ZEROS, tmp_path, period=period) as site:
         site.keep("best", ZEROS + 9, loss=1.0)
-        site.keep("best", ZEROS + 9)
-    assert "'best' holds one with a loss" in caplog.text
+    site = Site(ZEROS, tmp_path, period=period)
+    site.keep("best", ZEROS + 9)
+    with pytest.raises(ValueError, match="'best' holds a model with a loss"):
+        site.close()
     assert (load(tmp_path, "best"), load(tmp_path, "last")) == (2, 3)
     assert len([*tmp_path.glob("models/best/*/*")]) == 1
     dj.sites.keep(tmp_path, "last", ZEROS + 7, step=3)

@@ -79,11 +79,15 @@ class PeriodicBackground(Background[CommonModel, PeriodicMember]):
         self._divergences = self.reviewer.divergences * verdict.has_diverged
         logger.info("round %d took %.2f seconds", number, time.monotonic() - start)
         if verdict.is_late and not verdict.fault:
-            logger.warning(
+            self.troubles.note(
+                "late",
+                time.monotonic(),
                 "round %d has ended without this site, whose steps in it are lost: if "
                 "that happens again, pass a longer grace at all sites",
                 number,
             )
+        else:
+            self.troubles.clear("late")
         yield Compute(self.own.idle_rows.note_round)
         yield from self._resume()
         yield from self._keep_common()

@@ -6,7 +6,6 @@ who has seen a better one complete, so a name never loses its model. That holds 
 any lock, because the order follows from the keys alone.
 """
 
-import logging
 import math
 import re
 from collections.abc import Iterable
@@ -22,8 +21,6 @@ from decentral_jax.sites._protocol._transfers import (
     download_sections,
     upload_sections,
 )
-
-logger = logging.getLogger("decentral_jax.sites")
 
 SECTION_BYTES = 2**22
 READS = 20  # of a name, whose version may be replaced while it is read
@@ -88,11 +85,10 @@ def write(
             return
         version = version._replace(serial=best.serial + 1)
     if best and (best.rank > version.rank or not replaces):
-        if loss == math.inf > best.loss:
-            logger.warning(
-                "the model is not kept, because %r holds one with a loss: pass its "
-                "loss, too, or another name",
-                name,
+        if replaces and loss == math.inf > best.loss:
+            raise ValueError(
+                f"{name!r} holds a model with a loss, which one without a loss cannot "
+                "replace: pass its loss, too, or another name."
             )
         return
     folder = f"models/{name}/{version}"

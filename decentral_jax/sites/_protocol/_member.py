@@ -136,7 +136,7 @@ class Member(Follower):
     def _await_snapshot(self, fault: str) -> Steps[bool]:
         if (yield from self._load_later_snapshot()):
             return True
-        logger.warning("%s: this site asks the running ones for a snapshot", fault)
+        logger.info("%s: this site asks the running ones for a snapshot", fault)
         rounds = yield from count_rounds()
         for _ in range(MOST_WAITS):
             yield Create(files.of_round("wanted", self.position.round), b"")

@@ -8,6 +8,7 @@ from decentral_jax._core.wording import printable
 from decentral_jax.sites._files import Record
 from decentral_jax.sites._protocol import _outliers
 from decentral_jax.sites._protocol._manifest import FORK
+from decentral_jax.sites._protocol._pacing import LASTING
 from decentral_jax.sites._protocol._requests import Compute, Steps
 
 logger = logging.getLogger("decentral_jax.sites")
@@ -84,6 +85,18 @@ class Reviewer:
             )
 
 
+def check_progress(fruitless: int) -> None:
+    """Raises if a site that keeps diverging would use up the steps of the run."""
+    if fruitless >= LASTING:
+        raise RuntimeError(
+            f"this site has diverged {fruitless} times in a row, and no other site "
+            "makes progress. The run keeps its last sound model and its steps: start "
+            "the site again, and add `if site.has_diverged: opt_state = "
+            "optimizer.init(params)` to its loop. If it has that, lower the learning "
+            "rate, or go back with dj.sites.fork. A fork also accepts larger changes."
+        )
+
+
 def report_spike(
     site: str,
     number: int,
@@ -95,7 +108,7 @@ def report_spike(
     changes = [*record.changes.values()]
     for own in (change for change in changes if change.site == site):
         if (yield from _outliers.is_doubtful(own, changes, recent, squared_norm)):
-            logger.warning(
+            logger.info(
                 "this site's change in round %d is more than %.0f times as large as "
                 "those before it or beside it. If that was a spike, go back with %s "
                 "--at %d. An edit by hand counts only in part: pass the edited model "

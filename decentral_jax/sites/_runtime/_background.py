@@ -22,7 +22,6 @@ from decentral_jax.sites._protocol._probe import check_store
 from decentral_jax.sites._protocol._requests import Compute, Get, Sleep, Steps, Together
 from decentral_jax.sites._protocol._review import Reviewer, Verdict, judge, report_spike
 from decentral_jax.sites._protocol._transfers import Sections
-from decentral_jax.sites._protocol._twins import Twins
 from decentral_jax.sites._runtime._reader import UPLOADS
 from decentral_jax.sites._runtime._store import FIRST_PATIENCE, Driver
 from decentral_jax.sites._settings import AnyModel, Settings
@@ -72,7 +71,6 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
         self.request_bytes: int | None = None
         self.troubles = driver.troubles
         self.reviewer = Reviewer(name)
-        self._twins = Twins(name)
         self._presence = Presence(name)
         self._keeping: list[concurrent.futures.Future] = []
         self._keep_every: int | None = None
@@ -161,7 +159,7 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
             )
 
         keeping = self._driver.start(in_turn())
-        keeping.add_done_callback(_reporter(f"keeping the model {name!r}"))
+        keeping.add_done_callback(_reporter(f"the model {name!r}", is_needed=True))
         self._keeping.append(keeping)
         UPLOADS[keeping] = name
 
@@ -180,8 +178,8 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
                 concurrent.futures.wait([self._saving])
                 for keeping in self._keeping:
                     keeping.result()
-            elif concurrent.futures.wait(self._keeping, self._timing.grace).not_done:
-                logger.warning("this site ends before it has uploaded a model to keep")
+            else:
+                concurrent.futures.wait(self._keeping, self._timing.grace)
         finally:
             self._driver.close()
 
@@ -252,7 +250,6 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
         yield from report_spike(
             self._name, number, record, recent, self.model.squared_norm
         )
-        yield from self._twins.note(number, record, self.model)
         return verdict
 
     def _save(self, is_snapshot_due: bool, interval: int) -> Steps[None]:
@@ -266,7 +263,7 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
                 self._name, snapshot, self._timing.poll, interval
             )
             self._saving = self._driver.start(steps, patience=self._timing.grace)
-            self._saving.add_done_callback(_reporter("a snapshot"))
+            self._saving.add_done_callback(_reporter("a snapshot", is_needed=False))
 
     def _keep_common(self) -> Steps[None]:
         """Starts to keep the model for each multiple that the last round has passed.
@@ -290,9 +287,16 @@ class Background(abc.ABC, Generic[ModelKind, MemberKind]):
             self._kept_until = multiple
 
 
-def _reporter(task: str) -> Callable[[concurrent.futures.Future], None]:
-    def report(future: concurrent.futures.Future) -> None:
-        if not future.cancelled() and (error := future.exception()):
-            logger.warning("%s has failed, and the run goes on: %s", task, error)
+def _reporter(
+    model: str, *, is_needed: bool
+) -> Callable[[concurrent.futures.Future], None]:
+    """Returns a callback for an upload. One that is not needed may be cut short."""
+
+    def report(upload: concurrent.futures.Future) -> None:
+        if upload.cancelled() and not is_needed:
+            return
+        cause = "the site has ended" if upload.cancelled() else upload.exception()
+        if cause:
+            logger.warning("%s has not been saved: %s", model, cause)
 
     return report

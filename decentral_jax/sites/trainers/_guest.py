@@ -129,13 +129,11 @@ class Guest:
         return self._through(self._before_step, state)
 
     def _before_step(self, state: State) -> State:
-        site = self._take(state)
+        self._take(state)
         self._is_in_step = True
         if self.has_ended:
             return self._give(state, jax.tree.map(_copy, self._common))
-        state = self._give(state, self._own)
-        site._look_at_optimizer(_field(state, "opt_state"))
-        return state
+        return self._give(state, self._own)
 
     @jax.transfer_guard("allow")
     def after_step(
@@ -307,7 +305,7 @@ class Guest:
         self.has_ended = True
         self.site.close()
         if self.step < self._num_steps:
-            logger.warning(
+            logger.info(
                 "the trainer has stopped at step %d of the run's %d: other sites may "
                 "end with a later model, and its last checkpoint may have an earlier "
                 "one. python -m decentral_jax.sites --export writes the run's last one",

@@ -1,6 +1,5 @@
 """What the trainers of nnx models share."""
 
-import logging
 import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -10,8 +9,6 @@ import jax
 from decentral_jax._core.numbers import PyTree
 from decentral_jax.sites.trainers._stored import can_share, stored_names
 from decentral_jax.workers._copies import first_of
-
-logger = logging.getLogger("decentral_jax.sites")
 
 
 class Shared(NamedTuple):
@@ -35,7 +32,7 @@ def shared_of(model: Any, tx: Any, wrt: Any, store: Any) -> Shared:
     has_adapters = jax.tree.leaves(nnx.state(model, nnx.LoRAParam))
     trained = nnx.LoRAParam if has_adapters else nnx.Param
     if wrt is not None:
-        _warn_of_others(nnx.state(model, nnx.All(wrt, nnx.Not(trained))), trained)
+        _refuse_others(nnx.state(model, nnx.All(wrt, nnx.Not(trained))), trained)
     kinds: tuple[type, ...] = (trained,)
     if statistics := jax.tree.leaves(nnx.state(model, nnx.BatchStat)):
         names = stored_names(store, nnx.state(model, trained))
@@ -77,17 +74,15 @@ def change_pair(
     nnx.update(optimizer, {x: new[x] for x in changed if jax.tree.leaves(new[x])})
 
 
-def _warn_of_others(others: Any, trained: type) -> None:
-    """Warns of variables that the optimizer updates, and that do not travel."""
+def _refuse_others(others: Any, trained: type) -> None:
+    """Raises for variables that the optimizer updates, and that do not travel."""
     if paths := [path for path, _ in jax.tree.leaves_with_path(others)]:
-        logger.warning(
-            "the sites exchange only variables of the type nnx.%s, but the optimizer "
-            "also updates %s: unless a mask freezes them, each site trains its own, "
-            "and the store has none. Create the optimizer with wrt=nnx.%s, or give all "
-            "trained variables that type",
-            trained.__name__,
-            first_of([jax.tree_util.keystr(path) for path in paths]),
-            trained.__name__,
+        kind = f"nnx.{trained.__name__}"
+        names = first_of([jax.tree_util.keystr(path) for path in paths])
+        raise ValueError(
+            f"the sites exchange only variables of the type {kind}, but the optimizer "
+            f"also updates {names}, so the run's model would lack their steps: create "
+            f"the optimizer with wrt={kind}, or give all trained variables that type."
         )
 
 

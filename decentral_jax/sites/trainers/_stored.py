@@ -34,21 +34,21 @@ def can_share(untrained: list[Any], names: tuple[list[str], list[str]] | None) -
     """Returns whether a run takes some untrained arrays, and warns if it does not."""
     size = sum(array.nbytes for array in untrained)
     if size > MAX_UNTRAINED_BYTES:
-        logger.warning(
-            "the model's state that is not trained has %d bytes, too many to share: "
-            "each site keeps its own, such as its batch statistics, and the store has "
-            "none. Save the model at a site, or freeze the layers whose state is fixed",
-            size,
-        )
-        return False
-    if untrained and names and not names[1]:
-        logger.warning(
-            "this run has begun without the state that is not trained: each site keeps "
-            "its own, such as its batch statistics, and the store has none. Save the "
-            "model at a site that has trained, or begin a new run from its weights"
-        )
-        return False
-    return bool(untrained)
+        cause = f"has {size} bytes, too many to share"
+        remedy = "freeze the layers whose state is fixed"
+    elif untrained and names and not names[1]:
+        cause = "is not part of this run, which has begun without it"
+        remedy = "begin a new run from its weights"
+    else:
+        return bool(untrained)
+    logger.warning(
+        "the model's state that is not trained %s: each site keeps its own, such as "
+        "its batch statistics, and the store has none. Save the model at a site that "
+        "has trained, or %s",
+        cause,
+        remedy,
+    )
+    return False
 
 
 def lowest_metrics(store: Any, params: PyTree, rounds: int) -> dict[str, float]:

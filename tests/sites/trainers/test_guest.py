@@ -14,7 +14,7 @@ import pytest
 from flax import nnx
 
 import decentral_jax as dj
-from decentral_jax.sites import _mistakes
+from decentral_jax.sites import _site
 from decentral_jax.sites._schedules import with_model, with_schedules_at
 from decentral_jax.sites.trainers import Guest, _maxtext, _stored
 from tests.support.pages import marked
@@ -90,6 +90,7 @@ def test_a_streaming_guest_renews_the_common_model_once_per_period(tmp_path):
 
 
 def test_a_late_job_continues_the_run_and_its_schedule(tmp_path, caplog):
+    caplog.set_level("INFO", "decentral_jax.sites")
     join = partial(Guest, tmp_path, num_steps=5, untrained="stats", **OPTIONS)
     with join() as guest:
         train(guest, new_state(), 3)
@@ -121,7 +122,7 @@ def test_a_diverged_job_gets_a_new_optimizer_at_the_runs_step(tmp_path):
 
 @pytest.mark.slow
 def test_a_job_that_keeps_diverging_takes_back_its_steps(tmp_path, monkeypatch):
-    monkeypatch.setattr(_mistakes, "check_progress", lambda _: None)
+    monkeypatch.setattr(_site, "check_progress", lambda _: None)
     with Guest(tmp_path, num_steps=9, **OPTIONS) as guest:
         state = new_state()
         spoiled = optax.tree.set(state.opt_state, trace=jnp.full(1, jnp.nan))

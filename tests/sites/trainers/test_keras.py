@@ -198,22 +198,23 @@ def test_an_initial_epoch_and_a_jump_do_not_add_up(tmp_path):
     assert fit(classifier(), tmp_path, initial_epoch=1).epoch == [1, 2, 3]
 
 
-def test_a_late_site_with_data_of_unknown_length(tmp_path, caplog):
+def test_a_late_site_with_data_of_unknown_length(tmp_path):
     grain = pytest.importorskip("grain")
     batches = [*zip(np.split(INPUTS, 10), np.split(LABELS, 10), strict=True)]
     data = grain.MapDataset.source(batches).to_iter_dataset()
 
-    def job(*others):
+    def job(*others, **options):
         halve = callbacks.LearningRateScheduler(lambda epoch, rate: rate / 2)
-        options = {"site": EXACT | {"num_steps": 40}, "batch_size": None}
+        options |= {"site": EXACT | {"num_steps": 40}, "batch_size": None}
         options["shuffle"] = False
         model = classifier(optimizers.SGD(0.16))
         fit(model, tmp_path, halve, *others, data=[data], **options)
 
     job(Stop(10))
-    job(late := Rates())
-    assert late.rates == [0.08] * 10 + [0.02] * 10 + [0.01] * 10
-    assert "pass steps_per_epoch" in caplog.text
+    with pytest.raises(ValueError, match="pass steps_per_epoch"):
+        job()
+    job(late := Rates(), steps_per_epoch=10)
+    assert late.rates == [0.04] * 10 + [0.02] * 10 + [0.01] * 10
 
 
 def adam(rate=0.05, **options):

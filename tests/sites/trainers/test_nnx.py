@@ -11,15 +11,13 @@ from flax import nnx
 from decentral_jax.sites.trainers._guest import Guest, guest_for
 
 
-def test_trained_variables_that_do_not_travel_are_named(tmp_path, caplog):
+def test_trained_variables_that_do_not_travel_are_refused(tmp_path):
     model = nnx.LoRALinear(2, 2, lora_rank=1, rngs=nnx.Rngs(0))
     options = {"num_steps": 10, "period": 5}
-    guest_for(model, optax.sgd(0.1), nnx.LoRAParam, tmp_path, options)
-    assert not caplog.messages
-    _, kinds = guest_for(model, optax.sgd(0.1), nnx.Param, tmp_path, options)
+    _, kinds = guest_for(model, optax.sgd(0.1), nnx.LoRAParam, tmp_path, options)
     assert kinds == (nnx.LoRAParam,)
-    (message,) = caplog.messages
-    assert "also updates ['bias'].value and 1 other array" in message
+    with pytest.raises(ValueError, match=r"updates \['bias'\].value and 1 other array"):
+        guest_for(model, optax.sgd(0.1), nnx.Param, tmp_path, options)
 
 
 class Network(nnx.Module):

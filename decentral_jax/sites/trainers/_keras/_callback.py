@@ -1,7 +1,6 @@
 """The callback, which swaps the site's own parameters and the common model."""
 
 import importlib
-import logging
 from typing import Any
 
 from decentral_jax.sites._models import load
@@ -11,8 +10,6 @@ from decentral_jax.sites.trainers._keras._optimizer import Optimizer
 from decentral_jax.sites.trainers._keras._others import Others
 from decentral_jax.sites.trainers._keras._weights import Weights
 from decentral_jax.sites.trainers._stored import lowest_metrics
-
-logger = logging.getLogger("decentral_jax.sites")
 
 
 def keras(store: Any, **options: Any) -> Any:
@@ -195,10 +192,13 @@ class _Callback:
             params = self._weights.read()
             self._run_rates = lowest_metrics(self._store, params, guest.round)
         if self._others.schedulers and not self._epochs.length:
-            logger.warning(
+            guest.__exit__(ValueError)
+            self._guest = None
+            self._others.close()
+            raise ValueError(
                 "this site joins late, and does not know the length of an epoch, so "
-                "LearningRateScheduler is behind the run for the first one: pass "
-                "steps_per_epoch to fit"
+                "LearningRateScheduler would be behind the run: pass steps_per_epoch "
+                "to fit."
             )
 
     def _rates(self) -> dict[str, float]:
