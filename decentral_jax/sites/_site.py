@@ -419,9 +419,11 @@ class Site:
             with contextlib.suppress(ValueError):
                 self._tree.take_apart(params)
         if is_own_start:
-            logger.info(
-                "this site has taken a step from its own params, and continues from "
-                "the common model instead: start your loop with params = site.params"
+            logger.warning(
+                "this site has taken a step from its own params, which would undo the "
+                "run's progress, and continues from the common model instead: start "
+                "your loop with params = site.params. If the optimizer holds a model "
+                "of its own, such as master weights, wrap it in dj.follow_exchanges"
             )
             params = self.params
             leaves = jax.tree.leaves(params)

@@ -134,7 +134,6 @@ def test_finish_takes_new_values_for_no_earlier_model(period, tmp_path, caplog):
 
 
 def test_an_own_start_shows_also_if_the_first_rows_are_equal(tmp_path, caplog):
-    caplog.set_level("INFO", "decentral_jax.sites")
     trained = ZEROS + (np.arange(8) > 0)[:, None].astype("float32")
     with Site(ZEROS, tmp_path) as site:
         site.finish(site.sync(site.params + 10 * trained))

@@ -177,7 +177,6 @@ def test_a_stale_step_is_refused(period, tmp_path):
 @pytest.mark.slow
 @PERIODS
 def test_a_site_that_forgets_the_common_model_gets_it(period, tmp_path, caplog):
-    caplog.set_level("INFO", "decentral_jax.sites")
     count_to(10, tmp_path, period=period)
     with Site(ZEROS, tmp_path, period=period) as site:
         assert value(site.params) == 10  # a look does not suffice
@@ -192,11 +191,10 @@ def test_a_site_that_forgets_the_common_model_gets_it(period, tmp_path, caplog):
 def test_a_site_may_start_from_its_own_copy_of_the_common_model(
     period, tmp_path, caplog
 ):
-    caplog.set_level("INFO", "decentral_jax.sites")
     for start in range(2):
         with Site(ZEROS + start, tmp_path, period=period) as site:
             assert value(site.finish(site.sync(ZEROS + start + 1))) == start + 1
-    assert "its own params" not in caplog.text
+    assert not caplog.text
 
 
 @pytest.mark.slow

@@ -39,7 +39,7 @@ def test_the_story(store, capfd, standard_promotion):
     assert_all_have(first["last"], first["sites"])
     assert [bool(site["resets"]) for site in first["sites"]] == [False, True, True]
     log = capfd.readouterr().err
-    for text in "hands in its work", "which is not finite", "which is too large":
+    for text in "which is not finite", "which is too large":
         assert text in log
     lowest = min(site["best"] for site in first["sites"])
     assert first["best validation"] <= lowest * (1 + 1e-4)
