@@ -21,6 +21,7 @@ from decentral_jax._core.checks import (
     check_interval,
 )
 from decentral_jax._core.numbers import PyTree
+from decentral_jax.processes._agreement import declare_independent
 from decentral_jax.sites import _schedules, _settings
 from decentral_jax.sites._arrays import _host, _plain_model
 from decentral_jax.sites._batches import Batches
@@ -177,6 +178,7 @@ class Site:
             check_interval("sigterm_seconds", sigterm_seconds, 0.0, math.inf, "neither")
         )
         name = _checked_name(name)
+        declare_independent()
         self._tree = ModelTree(params, untrained)
         must_match = fingerprints(must_match)
         self._hosts = _leaves.hosts_of(params)

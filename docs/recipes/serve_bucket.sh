@@ -4,8 +4,9 @@
 #   bash serve_bucket.sh FOLDER HOST PORT
 #
 # FOLDER keeps the files, also between starts. HOST is the name or the IPv4 address by
-# which sites reach this machine. Only PORT is open to them, at the addresses in LISTEN;
-# SeaweedFS itself stays on loopback, at the next four ports and at those plus 10,000.
+# which sites reach this machine. Only PORT is open to them, at the address of HOST, or
+# at that in LISTEN. SeaweedFS itself stays on loopback, at the next four ports and at
+# those plus 10,000.
 # It needs openssl, and seaweedfs and socat from conda-forge.
 set -euo pipefail
 usage="usage: bash serve_bucket.sh FOLDER HOST PORT"
@@ -37,7 +38,7 @@ export AWS_SECRET_ACCESS_KEY=$secret #
 export AWS_CA_BUNDLE="\$(CDPATH= cd -- "\$(dirname -- "\${BASH_SOURCE:-\$0}")" >/dev/null && pwd)/bucket.pem" #
 END
 elif grep -q "^export AWS_ENDPOINT=https://$host:$port\([[:space:]]\|$\)" site/bucket.env; then
-  # Mends the file if an earlier version of this script has written it.
+  # Mends a file with carriage returns, or without these comments and CDPATH.
   sed -i -e 's/\r$//' -e '/^export .*[^#]$/s/$/ #/' -e 's/=\$(cd /=$(CDPATH= cd /' site/bucket.env
 else
   echo "$folder is for another host or port: delete $folder/site for new keys." >&2
@@ -64,9 +65,10 @@ until (: <>"/dev/tcp/127.0.0.1/$((port + 4))") 2>/dev/null && has_bucket; do
   sleep 0.3
 done
 
-socat -b 262144 "TCP-LISTEN:$port,bind=${LISTEN:-0.0.0.0},fork,reuseaddr,nodelay,backlog=256" \
+socat -b 262144 "TCP-LISTEN:$port,bind=${LISTEN:-$host},fork,reuseaddr,nodelay,backlog=256" \
   "TCP:127.0.0.1:$((port + 4)),nodelay" &
 echo "ready: copy $folder/site to each site, and run there: source site/bucket.env"
 wait -n
-echo "the server has ended: see $folder/weed.log." >&2
+echo "the server has ended: see $folder/weed.log. If $host is not an address of this" \
+  "machine, as behind NAT, set LISTEN to one that is." >&2
 exit 1

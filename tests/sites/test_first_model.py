@@ -5,6 +5,7 @@ import numpy as np
 import pytest
 
 import decentral_jax as dj
+from decentral_jax.processes import _agreement
 from decentral_jax.sites._models import manifest_of
 from decentral_jax.sites._runtime._exchange import Exchange
 from tests.support.sites.counting import PERIODS, ZEROS, Site, count_to, value
@@ -50,6 +51,12 @@ def test_a_site_without_outer_follows_its_run(period, outer, tmp_path):
         assert (site._settings["outer"], value(site.params)) == (outer, 1)
     with pytest.raises(ValueError, match=f"the run has outer = '{outer}'"):
         Site(ZEROS, tmp_path, period=period, outer="adaptive")
+
+
+def test_sites_under_srun_stay_jobs_of_their_own(tmp_path, monkeypatch):
+    monkeypatch.setattr(_agreement, "_is_independent", False)
+    Site(ZEROS, tmp_path).close()
+    assert _agreement._is_independent
 
 
 def test_a_new_run_is_adaptive(tmp_path):

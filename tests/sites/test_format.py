@@ -19,7 +19,7 @@ UNFINISHED = Stored("sites_1", "55e4256", "unfinished")
 
 
 def error_of_replay(folder):
-    """Exports a released run that has three rounds after its last snapshot."""
+    """Exports a stored run that has three rounds after its last snapshot."""
     found = samples(exported(UNFINISHED.unpack(folder)))
     expected = UNFINISHED.expected()["model"]
     return np.abs(np.concatenate(found) - np.concatenate(expected)).max()
@@ -41,7 +41,7 @@ def test_the_stored_run_depends_on_the_numbers_of_its_format(
 
 
 def test_a_long_period_has_a_momentum_of_ten_rounds():
-    """No released run has such a period."""
+    """No stored run has such a period."""
     assert _format1.momentum(50) == 0.9
     assert _format1.fade(50, step=750, num_steps=1020) == pytest.approx(0.25)
 

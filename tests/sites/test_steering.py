@@ -2,9 +2,7 @@
 
 import concurrent.futures
 import functools
-import json
 import os
-import tarfile
 import time
 
 import jax
@@ -24,12 +22,11 @@ from decentral_jax.sites._periodic import _pacing
 from decentral_jax.sites._protocol import _kept, _snapshots
 from decentral_jax.sites._protocol._requests import Create
 from decentral_jax.sites._runtime import _reader, _store
-from tests.support.paths import ROOT
 from tests.support.sites.counting import PERIODS, SHAPE, ZEROS, Site, count_to, value
 from tests.support.sites.simulation import POLL, World
 from tests.support.sites.threads import in_threads
-
-STORED = ROOT / "tests/released/0.2.0_55e4256/stored"
+from tests.support.stored.archives import Stored
+from tests.support.stored.sites import samples, zeros_like
 
 
 @pytest.fixture(autouse=True)
@@ -420,21 +417,15 @@ def test_a_site_that_starts_again_continues_its_line_in_the_plot():
 
 
 @pytest.mark.parametrize("name", ["finished", "unfinished", "many", "large"])
-def test_a_released_run_can_be_loaded_and_forked(name, tmp_path):
-    with tarfile.open(STORED / "sites.tar.xz") as archive:
-        members = [x for x in archive if name in x.name.split("/")]
-        archive.extractall(tmp_path, members, filter="data")
-    old, new = tmp_path / name, tmp_path / "fork"
-    manifest, before = json.loads((old / _files.MANIFEST).read_text()), contents(old)
-    like = {k: np.zeros(x["shape"], x["dtype"]) for k, x in manifest["leaves"].items()}
+def test_a_stored_run_can_be_loaded_and_forked(name, tmp_path):
+    stored = Stored("sites_1", "55e4256", name)
+    old, new, expected = stored.unpack(tmp_path), tmp_path / "fork", stored.expected()
+    like, before = zeros_like(expected["like"]), contents(old)
     model = dj.sites.load(old, like=like)
-    leaves = [np.ravel(x).astype("float64") for x in jax.tree.leaves(model)]
-    # Of large leaves, the release has noted samples from both ends.
-    found = [x if x.size < 1000 else np.append(x[::9973], x[::-9973]) for x in leaves]
-    expected = json.loads((STORED / "expected.json").read_text())["sites"][name]
-    np.testing.assert_allclose(np.concatenate(found), expected["model"], atol=1e-6)
+    for found, entries in zip(samples(model), expected["model"], strict=True):
+        np.testing.assert_allclose(found, entries, atol=1e-6)
     step = dj.sites.fork(old, new, num_steps=1000, period=None, outer="average")
-    assert step == expected["stop"][0]
+    assert step == expected["step"]
     with Site(like, new, num_steps=1000) as site:
         jax.tree.map(np.testing.assert_array_equal, site.params, model)
         site.finish(site.sync(site.params))

@@ -30,14 +30,14 @@ def test_a_url_that_has_become_a_path_is_refused(url, tmp_path, monkeypatch):
     assert not [*tmp_path.iterdir()]
 
 
-def test_a_folder_that_looks_like_a_url_and_has_files_opens(
-    tmp_path, monkeypatch, caplog
-):
+def test_a_folder_that_looks_like_a_url_opens_once_it_is_renamed(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("s3:/runs").mkdir(parents=True)
     Path("s3:/runs/file").write_bytes(b"kept")
-    store = open_store("s3:/runs", create=False)
-    assert "so names a local folder" in caplog.text
+    with pytest.raises(ValueError, match="rename the folder"):
+        open_store("s3:/runs", create=False)
+    Path("s3:").rename("local")
+    store = open_store("local/runs", create=False)
     assert _answer(Get("file", 9), store) == b"kept"
 
 
@@ -166,3 +166,24 @@ def test_the_recipes_variables_survive_crlf_and_cdpath(is_old, port, tmp_path):
         "AWS_SECRET_ACCESS_KEY=5ec2e7",
         f"AWS_CA_BUNDLE={file.parent}/bucket.pem",
     }
+
+
+@pytest.mark.skipif(not shutil.which("bash"), reason="needs bash")
+@pytest.mark.parametrize("listen", ["", "127.0.0.2"])
+def test_the_recipe_listens_only_where_it_is_told(listen, tmp_path):
+    bodies = {
+        "openssl": "touch bucket.pem",
+        "weed": '[ "$1" = shell ] && echo runs size || exec sleep 20',
+        "socat": 'echo "$@"',
+    }
+    for name, body in bodies.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")
+        (tmp_path / name).chmod(0o755)
+    variables = {"PATH": f"{tmp_path}:{os.defpath}", "LISTEN": listen}
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = str(server.getsockname()[1] - 4)
+        words = "bash", RECIPE, tmp_path / "bucket", "127.0.0.1", port
+        done = subprocess.run(
+            words, env=variables, capture_output=True, text=True, timeout=60
+        )
+    assert f"TCP-LISTEN:{port},bind={listen or '127.0.0.1'}," in done.stdout

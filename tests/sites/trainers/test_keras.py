@@ -201,9 +201,9 @@ def test_an_initial_epoch_and_a_jump_do_not_add_up(tmp_path):
 def test_a_late_site_with_data_of_unknown_length(tmp_path):
     grain = pytest.importorskip("grain")
     batches = [*zip(np.split(INPUTS, 10), np.split(LABELS, 10), strict=True)]
-    data = grain.MapDataset.source(batches).to_iter_dataset()
 
-    def job(*others, **options):
+    def job(*others, passes=1, **options):
+        data = grain.MapDataset.source(batches).repeat(passes).to_iter_dataset()
         halve = callbacks.LearningRateScheduler(lambda epoch, rate: rate / 2)
         options |= {"site": EXACT | {"num_steps": 40}, "batch_size": None}
         options["shuffle"] = False
@@ -213,7 +213,7 @@ def test_a_late_site_with_data_of_unknown_length(tmp_path):
     job(Stop(10))
     with pytest.raises(ValueError, match="pass steps_per_epoch"):
         job()
-    job(late := Rates(), steps_per_epoch=10)
+    job(late := Rates(), passes=10, steps_per_epoch=10)
     assert late.rates == [0.04] * 10 + [0.02] * 10 + [0.01] * 10
 
 

@@ -198,7 +198,7 @@ class _Callback:
             raise ValueError(
                 "this site joins late, and does not know the length of an epoch, so "
                 "LearningRateScheduler would be behind the run: pass steps_per_epoch "
-                "to fit."
+                "to fit, and data that repeat."
             )
 
     def _rates(self) -> dict[str, float]:
