@@ -16,6 +16,7 @@ import jax
 from decentral_jax._core.checks import check_int, check_leading_axes, check_step
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.redaction import redacted
+from decentral_jax._core.ties import tied_like
 from decentral_jax.checkpoints._arrays import SavedArrays, are_finite, to_write
 from decentral_jax.checkpoints._bucket import BucketPath
 from decentral_jax.checkpoints._files import (
@@ -26,7 +27,7 @@ from decentral_jax.checkpoints._files import (
     encode_notes,
 )
 from decentral_jax.checkpoints._folder import Folder, rank
-from decentral_jax.checkpoints._migration import migrate_notes
+from decentral_jax.checkpoints._migration import migrate_notes, tied_if_equal
 from decentral_jax.checkpoints._other_workers import Integers, start_anew
 from decentral_jax.checkpoints._parts import find_trained
 from decentral_jax.checkpoints._state import (
@@ -355,6 +356,7 @@ class Checkpoints:
                 raise
             return self.restore(*like, init=init, parts=parts, integers=integers)
         state = structure.unflatten(new)
+        state = tied_like(state, like) if reset else tied_if_equal(state, like)
         if not reset:
             check_constants(step, state, like)
         report_hyperparams(step, state, like)

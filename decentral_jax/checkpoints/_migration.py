@@ -6,15 +6,19 @@ lost the nnx variables that held no array.
 """
 
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
+from decentral_jax._core.keys import unwrap_keys
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.states import children_with_paths
-from decentral_jax.checkpoints._state import NEW_FIELDS, Description, leaf_paths
+from decentral_jax._core.ties import tied_like
+from decentral_jax.checkpoints._new_fields import has_new_field
+from decentral_jax.checkpoints._state import Description, leaf_paths
 from decentral_jax.transforms import AccumulationState
 
 # Where a checkpoint without a format has its notes.
@@ -124,30 +128,32 @@ def migrate(saved: PyTree, like: PyTree) -> PyTree:
             f"like must have the saved arrays, but {'; '.join(problems[:3])}: create "
             "it with the model, the optimizer, and the workers of the saved run."
         )
-    return state
+    return tied_if_equal(state, like)
+
+
+def tied_if_equal(state: PyTree, like: PyTree) -> PyTree:
+    """Lets the nnx modules of a stored state share what those of `like` share.
+
+    A stored state has a copy for each use. Copies that were trained apart stay apart.
+    """
+    tied = tied_like(state, like)
+    pairs = zip(jax.tree.leaves(state), jax.tree.leaves(tied), strict=True)
+    are_equal = (
+        x is y or jnp.array_equal(unwrap_keys(x), unwrap_keys(y), equal_nan=True)
+        for x, y in pairs
+    )
+    return tied if all(are_equal) else state
 
 
 def _new_arrays(tree: PyTree, path: tuple[Any, ...] = ()) -> Iterator[str]:
-    """Yields the names of the arrays that the states of this library have gained.
-
-    What `init` gives them suits an old state.
-    """
+    """Yields the names of the arrays that the states of this library have gained."""
     for key, child in children_with_paths(tree):
-        is_excess = _name(key) == "excess" and _is_accumulation(tree)
-        if is_excess or _name(key) in NEW_FIELDS:
+        if has_new_field(tree, _name(key)):
             # In nnx, the array is inside a variable.
             for rest, _ in jax.tree.leaves_with_path(child):
                 yield _name((*path, *key, *rest))
         else:
             yield from _new_arrays(child, (*path, *key))
-
-
-def _is_accumulation(node: object) -> bool:
-    """Returns whether a node is the state of `accumulate`."""
-    if isinstance(node, Mapping):
-        # `nnx.state` turns states into mappings, and omits fields without arrays.
-        return {*node, "inner"} == set(AccumulationState._fields)
-    return isinstance(node, AccumulationState)
 
 
 def _name(path: Any) -> str:

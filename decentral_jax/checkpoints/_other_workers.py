@@ -64,7 +64,9 @@ def start_anew(
 
     # Leaves beside the optimizers come first: they may be refused.
     of_params = set(jax.tree.leaves([x.params for x in trained]))
-    taken = of_params | of_optimizers
+    # PRNG keys among the parameters are no part of the common model.
+    keys = {i for i in of_params if is_key(leaves[i])}
+    taken = (of_params - keys) | of_optimizers
     new = {}
     for i, old in _read(saved, [i for i in range(len(leaves)) if i not in taken]):
         new[i] = _hand_over(old, leaves[i], paths[i], workers, integers)
@@ -72,9 +74,10 @@ def start_anew(
     # Give all new workers the model, and fresh optimizer states.
     states = []
     for params, opt_state, init in trained:
-        model = workers.replicate(_evaluated(saved, params, opt_state))
+        model = workers.replicate(_evaluated(saved, params, opt_state), equal_keys=True)
         arrays = jax.tree.leaves((model, workers.spmd(init)(model)))
-        new.update(zip(jax.tree.leaves((params, opt_state)), arrays, strict=True))
+        numbers = jax.tree.leaves((params, opt_state))
+        new |= {i: x for i, x in zip(numbers, arrays, strict=True) if i in taken}
         states += single_states(opt_state, params)
         del arrays
 
@@ -201,8 +204,7 @@ def _hand_over(
         # Keys stay equal only if the program starts with equal ones, too. Those of a
         # single old worker, for example, say nothing.
         if _is_equal(old) and not _differs_between_workers(like, workers):
-            copies = np.broadcast_to(old[0], workers.shape + old.shape[1:])
-            return wrap_keys(workers.shard(copies), like)
+            return workers.replicate(wrap_keys(old[0], like), equal_keys=True)
         logger.info("each worker gets a new PRNG key at %s", path)
         return _derived_keys(old[0], like, workers)
     if _is_equal(old):

@@ -12,6 +12,7 @@ import jax.numpy as jnp
 
 from decentral_jax._core.nnx import is_optimizer, values
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.ties import tied_like
 from decentral_jax._jaxpr_analysis.jaxprs import (
     inner_programs,
     on_abstract_devices,
@@ -52,7 +53,7 @@ def find_trained(
 ) -> list[Trained]:
     """Returns what the optimizers of a state train; see `Checkpoints.restore`."""
     leaves, structure = jax.tree.flatten(like)
-    trees = structure.unflatten(range(len(leaves)))
+    trees = tied_like(structure.unflatten(range(len(leaves))), like)
     state = trees[0] if len(trees) == 1 else trees
     axes = len(workers.shape)
     types = [

@@ -21,15 +21,12 @@ import optax
 from decentral_jax._core.nnx import static_fields
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.states import state_attribute
+from decentral_jax.checkpoints._new_fields import is_new_field
 
 logger = logging.getLogger(__package__)
 
 # For each node of a state, `[path, type]`, and for each leaf, `[path, dtype, shape]`.
 Description = list[list[Any]]
-
-# Fields of this library's states that a stored state may lack. What `init` gives them
-# suits such a state.
-NEW_FIELDS = ("batch_weights",)
 
 
 def get(tree: object, name: str) -> PyTree:
@@ -186,8 +183,11 @@ def check_paths(
     ]
     if refused:
         raise _different(step, f"only one of them has {_some(refused)}")
-    endings = tuple(x for name in NEW_FIELDS for x in (f".{name}", f"['{name}']"))
-    gained = [path for path in gained if not path.endswith(endings)]
+    gained = [
+        path
+        for path, parent in gained.items()
+        if parent is None or not is_new_field(ours[parent][0], path[len(parent) :])
+    ]
     # A field may have been renamed or moved, and its trained values would be lost.
     if lost and gained:
         raise _different(

@@ -13,6 +13,7 @@ from flax import nnx
 
 import decentral_jax as dj
 from decentral_jax.checkpoints import Checkpoints
+from decentral_jax.checkpoints._new_fields import NEW_FIELDS
 from tests.support.checkpoint_states import (
     ONES,
     as_numbers,
@@ -210,16 +211,35 @@ def test_a_later_version_of_a_state_class(tmp_path, monkeypatch, caplog, name, i
     assert all(text in caplog.text for text in [*warned, "has changed"])
 
 
-def test_a_new_field_of_this_library_is_no_change(tmp_path, caplog):
+@pytest.mark.parametrize("kind", NEW_FIELDS)
+def test_a_new_field_of_this_library_is_no_change(tmp_path, caplog, kind):
     """It does not look like a rename, either, if the user removes a field."""
-    saved = later("State", "count")(count=2 * ONES), later("Run", "x", "ema")()
-    like = later("State", "count", "batch_weights")(), later("Run", "x")()
+    new = NEW_FIELDS[kind]
+    fields = [name for name in kind._fields if name != new]
+    old = later(kind.__name__, *fields)(**dict.fromkeys(fields, ONES))
+    old = old._replace(**{fields[0]: 2 * ONES})
+    like = kind(**dict.fromkeys(kind._fields, ONES))
     with Checkpoints(tmp_path, dj.Workers(2)) as checkpoints:
-        checkpoints.save(1, *saved)
-        state, _ = checkpoints.restore(*like).state
-    assert_equal(tuple(state), (2 * ONES, 7 * ONES))
+        checkpoints.save(1, old, later("Run", "x", "ema")())
+        state, _ = checkpoints.restore(like, later("Run", "x")()).state
+    assert_equal(state, like._replace(**old._asdict()))
+    assert_equal(dj.checkpoints.migrate(old._asdict(), like), state)
     assert "ema is not used" in caplog.text
-    assert "batch_weights" not in caplog.text
+    assert "is new" not in caplog.text
+
+
+@pytest.mark.parametrize("difference", [0.0, 1.0])
+def test_copies_of_a_layer_are_shared_only_if_they_are_equal(tmp_path, difference):
+    workers, layer, other = dj.Workers(2), linear_layer(2, 2), linear_layer(2, 2)
+    other.bias[...] += difference
+    saved = workers.replicate((nnx.Sequential(layer), nnx.Sequential(other)))
+    like = workers.replicate((nnx.Sequential(layer), nnx.Sequential(layer)))
+    with Checkpoints(tmp_path, workers) as checkpoints:
+        checkpoints.save(1, saved)
+        restored = checkpoints.restore(like).state
+    for first, second in restored, dj.checkpoints.migrate(saved, like):
+        assert (first.layers[0] is second.layers[0]) == (difference == 0)
+        np.testing.assert_array_equal(second.layers[0].bias[...], difference)
 
 
 class Hidden(NamedTuple):

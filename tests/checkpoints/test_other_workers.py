@@ -286,6 +286,17 @@ def test_an_injected_rate_that_has_no_effect_is_reported(tmp_path, caplog):
         assert "continues with" not in caplog.text
 
 
+def test_keys_among_the_parameters_differ_between_workers(tmp_path):
+    tx, params = optax.identity(), {"w": jnp.ones(1), "key": jax.random.key(0)}
+    before, after = dj.Workers(2), dj.Workers(4)
+    with Checkpoints(tmp_path, before) as checkpoints:
+        checkpoints.save(1, *before.replicate((params, tx.init(params))))
+    with Checkpoints(tmp_path, after) as checkpoints:
+        like = after.replicate((params, tx.init(params)))
+        found = checkpoints.restore(*like, init=tx.init)
+    assert len(np.unique(after.gather(found.params["key"]), axis=0)) == 4
+
+
 def test_a_state_that_only_some_workers_share_becomes_the_mean(tmp_path):
     tx, before, after = optax.trace(0.9), dj.Workers(4), dj.Workers(2)
     momentum = optax.TraceState(before.shard(jnp.array([[1.0], [1.0], [2.0], [3.0]])))

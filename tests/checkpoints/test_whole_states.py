@@ -147,9 +147,7 @@ def test_whole_states_with_another_number_of_workers(tmp_path, kind, numbers):
             keys = np.concatenate([as_numbers(x), as_numbers(old[path])])
             assert len(np.unique(keys, axis=0)) == sum(numbers)
             seen.add("key")
-        elif any(word in path for word in ("trace", "residual")) or (
-            "count" in path and "rngs" not in path
-        ):
+        elif "residual" in path or ("count" in path and "rngs" not in path):
             assert not np.asarray(x).any(), path
             seen.add("fresh")
         elif "detach" in path:
@@ -282,10 +280,10 @@ def test_equal_keys_are_copied(tmp_path):
     before, after = dj.Workers(2), dj.Workers(4)
     params, key = jnp.zeros(3), jax.random.split(jax.random.key(5))
     with Checkpoints(tmp_path, before) as checkpoints:
-        checkpoints.save(1, *before.replicate((params, (), key)))
+        checkpoints.save(1, *before.replicate((params, (), key), equal_keys=True))
     tx = optax.identity()
     like = after.replicate(
-        (params, tx.init(params), jax.random.split(jax.random.key(0)))
+        (params, tx.init(params), jax.random.split(jax.random.key(0))), equal_keys=True
     )
     with (
         Checkpoints(tmp_path, after) as checkpoints,

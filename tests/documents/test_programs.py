@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("no_warnings")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", list(filter(programs, PAGES[1:])))
-def test_programs_on_pages_run(page, standard_promotion, capsys, warnings):
+def test_programs_on_pages_run(page, standard_promotion, capsys):
     """In their order, as a reader would, and they print the numbers in comments."""
     names: dict = {}
     for program in programs(page):
@@ -34,10 +34,6 @@ def test_programs_on_pages_run(page, standard_promotion, capsys, warnings):
             else:
                 assert line == value
         assert len(printed) >= len(told)
-    if page == "docs/reference/checkpoints.md":  # It shows what other workers lose.
-        (message,) = warnings.messages
-        assert "optimizer states that start anew" in message
-        warnings.clear()
 
 
 @pytest.mark.slow

@@ -34,9 +34,16 @@ def fingerprint(state):
     return hashlib.sha256(b"".join(np.asarray(x).tobytes() for x in leaves)).digest()
 
 
+def slow_down(event, arguments):
+    """Stretches the short moments between changes of files, so that kills hit them."""
+    if event in ("os.rename", "os.remove", "os.rmdir"):
+        time.sleep(0.005)
+
+
 def train(folder, parent, last_save):
     """Resumes, and reports the state after each step. Saves up to `last_save`."""
     logging.disable(logging.WARNING)
+    sys.addaudithook(slow_down)
     jax.config.update("jax_numpy_dtype_promotion", "standard")  # for optax.adam
     jax.config.update("jax_compilation_cache_dir", str(folder.parent / "cache"))
     jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
