@@ -188,16 +188,21 @@ def test_masters_read_the_loss_of_the_worker_that_arrives(standard_promotion):
     np.testing.assert_array_equal(masters, masters[0])
 
 
-@pytest.mark.slow
-def test_after_the_last_tick_nothing_changes():
-    trace = dj.traces.round_robin(2, 5)
-    path, masters, _ = replay(dj.asynchronous(dj.amsgrad(0.1), trace), 2, 9)
-    # After ticks 3 and 4, the workers send nothing more and keep the newest iterates.
-    changes = (np.diff(path, axis=1) != 0).any(2)
-    assert np.argwhere(changes).tolist() == [[0, 1], [0, 3], [1, 0], [1, 2]]
-    np.testing.assert_array_equal(path[0, -1], masters[0, -1])
-    assert (masters == masters[0]).all()
-    np.testing.assert_array_equal(masters[:, -1], masters[:, 4])
+@pytest.mark.parametrize("name", ["speeds", "delayed, 3 workers", "waiting"])
+def test_after_its_last_tick_a_trace_repeats(name, x64):
+    trace = TRACES[name]
+    workers, staleness = (np.tile(x, 3) for x in (trace.workers, trace.staleness))
+    # A worker's first gradient of a repetition is from right after its last arrival.
+    for k in range(len(trace), len(workers)):
+        earlier = np.flatnonzero(workers[:k] == workers[k])[-1]
+        if earlier // len(trace) < k // len(trace):
+            staleness[k] = k - earlier - 1
+    longer = dj.traces.Trace(workers, staleness, trace.num_workers)
+    inner = optax.chain(optax.sgd(0.1), dj.scale_by_staleness())
+    tx = dj.asynchronous(inner, trace)
+    _, masters, _ = replay(tx, trace.num_workers, len(longer))
+    iterates, _ = expected(longer, asynchronous.sgd(0.1), staleness_aware=True)
+    np.testing.assert_allclose(masters[0], iterates[1:], rtol=0, atol=1e-10)
 
 
 @pytest.mark.slow

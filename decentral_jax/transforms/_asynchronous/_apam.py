@@ -10,7 +10,6 @@ The way to `psum`, which brings one worker's gradient to all copies of the maste
     _collectives/axis.py  total > device_total, which calls lax.psum
 """
 
-import functools
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -31,7 +30,6 @@ from decentral_jax._core.checks import (
 from decentral_jax._core.numbers import (
     PyTree,
     fitted,
-    mark_one_start,
     rows_of_zeros,
     safe_sqrt,
     starting_copy,
@@ -45,7 +43,6 @@ from decentral_jax.traces import Trace
 from decentral_jax.transforms._asynchronous._delays import wanted
 from decentral_jax.transforms._asynchronous._projection import project
 from decentral_jax.transforms._base._checked import checked
-from decentral_jax.transforms._base._joint_norms import warn_of_split_norms
 from decentral_jax.transforms._base._local_optimizer import (
     Optimizer,
     check_base,
@@ -54,6 +51,7 @@ from decentral_jax.transforms._base._local_optimizer import (
 from decentral_jax.transforms._base._stacks import Elementwise, on_leaves
 from decentral_jax.transforms._base._used_gradients import with_gradient_rule
 from decentral_jax.transforms._base._worker_counts import check_worker_count
+from decentral_jax.transforms._base._worker_shares import weighted_gradients
 
 __all__ = ["AsynchronousState", "ScaleByAmsgradState", "amsgrad", "asynchronous"]
 
@@ -257,9 +255,14 @@ def asynchronous(
     .. math:: x_{k+1} = x_k + \operatorname{optimizer}(g_{w_k}(x_{k - \tau_k}))
 
     `trace`, from `dj.traces`, lists :math:`w_k` and :math:`\tau_k`. After its last
-    tick, the parameters no longer change. `optimizer` is the master's optimizer. It
-    receives :math:`x_k` as `params`, and :math:`\tau_k` as the keyword argument
-    `staleness`, which `dj.scale_by_staleness` reads.
+    tick, it repeats, and each worker goes on from the iterate that it holds.
+    `optimizer` is the master's optimizer. It receives :math:`x_k` as `params`, and
+    :math:`\tau_k` as the keyword argument `staleness`, which `dj.scale_by_staleness`
+    reads.
+
+    If `update` gets a `worker_weight`, the gradient is multiplied by its worker's
+    weight over the mean weight of all workers. So each worker passes the size of its
+    batch in every tick, even if it computes no gradient.
 
     A worker's `params` are the last iterate that it has received. `dj.eval_params`
     returns the master's model, or the model that `optimizer` keeps for evaluation if it
@@ -283,15 +286,8 @@ def asynchronous(
             "dj.traces.from_speeds."
         )
     check_axis_name(axis_name)
-    base, plan = optax.with_extra_args_support(optimizer), _Plan(trace)
-
-    def step_until_end(gradient, state, master, *, trace_is_over, **extra_args):
-        update = functools.partial(base.update, **extra_args)
-        warn_of_split_norms(update, gradient, state, master)
-        step, new = update(gradient, state, master)
-        return step, optax.tree.where(trace_is_over, state, new)
-
-    inner = on_leaves(base._replace(update=step_until_end))
+    inner = on_leaves(optimizer)
+    plan = _Plan(trace)
 
     def init_fn(params):
         master = jax.tree.map(wide_copy, params)
@@ -301,7 +297,7 @@ def asynchronous(
         zero, none = jnp.zeros([], jnp.int32), jnp.full([], -1, jnp.int32)
         return AsynchronousState(zero, master, opt_state, plan.rows(master), none)
 
-    def update_fn(updates, state, params, **extra_args):
+    def update_fn(updates, state, params, *, worker_weight=None, **extra_args):
         axis = WorkerAxis.bind(axis_name)
         if axis.size != trace.num_workers:
             raise ValueError(
@@ -309,14 +305,14 @@ def asynchronous(
                 f"{axis_name!r} has {axis.size}."
             )
         me, k = axis.index, axis.unvmap(state.count)
-        mark_one_start(params, axis_name, state.count)
-        master = starting_copy(state.master, params, k, None)
+        master = starting_copy(state.master, params, k)
         state = state._replace(master=master)
-        # The entries of the trace for this tick; after its end, those of the last tick.
-        tick, over = jnp.minimum(k, len(trace) - 1), k >= len(trace)
+        # The entries of the trace for this tick. After its end, it begins again.
+        tick = k % len(trace)
         worker = jnp.asarray(trace.workers)[tick]
         mine = worker == me
-        staleness = jnp.asarray(trace.staleness)[tick]
+        first, later = (jnp.asarray(x)[tick] for x in (trace.staleness, plan.staleness))
+        staleness = jnp.where(k == tick, first, later)
 
         # The master's step with the gradient of the worker that arrives.
         def of_one(g):
@@ -324,6 +320,7 @@ def asynchronous(
             return axis.total(jnp.where(mine, wide(g), 0))
 
         def of_all(grads):
+            grads = weighted_gradients(grads, worker_weight, axis_name)
             return mapped_packed(of_one, grads, axis, ALL_REDUCE_BUCKET_BYTES)
 
         # So is the loss, if the optimizer reads one or differentiates it.
@@ -332,16 +329,15 @@ def asynchronous(
         if extra_args.get("value") is not None:
             extra_args["value"] = of_one(jnp.asarray(extra_args["value"], float))
         gradient = of_all(updates)
-        extra_args |= {"worker": worker, "staleness": staleness, "trace_is_over": over}
+        extra_args |= {"worker": worker, "staleness": staleness}
         step, inner_state = inner.update(
             gradient, state.inner, state.master, **wanted(extra_args, state.inner)
         )
-        new = optax.apply_updates(state.master, step)
-        master = optax.tree.where(over, state.master, new)
+        master = optax.apply_updates(state.master, step)
         # The iterate that this worker receives, and whether the master has reached it.
         waits_for = jnp.where(k == 0, jnp.asarray(plan.first)[me], state.waits_for)
-        waits_for = jnp.where(mine, jnp.asarray(plan.next)[tick], waits_for)
-        takes = (waits_for >= 0) & (waits_for <= k + 1) & ~over
+        waits_for = jnp.where(mine, k - tick + jnp.asarray(plan.next)[tick], waits_for)
+        takes = (waits_for >= 0) & (waits_for <= k + 1)
         recent, given = plan.remember(state.recent, k, state.master, master, waits_for)
         # A worker without staleness holds x_k: it takes the master's step itself, which
         # avoids the rounding of x_{k+1} - x_k. In half precision, the worker holds only
@@ -361,14 +357,13 @@ def asynchronous(
 
     def arrives(state):
         axis = WorkerAxis.bind(axis_name)
-        workers = jnp.asarray(trace.workers)
-        next_worker = workers.at[state.count].get(mode="fill", fill_value=-1)
-        return next_worker == axis.index
+        return jnp.asarray(trace.workers)[state.count % len(trace)] == axis.index
 
     # Rows of recent iterates are no entries of the parameters.
     simulation = checked(
         *("asynchronous", init_fn, update_fn),
         like="master",
+        weighted=True,
         elementwise=not plan.depth,
     )
     return with_gradient_rule(simulation, AsynchronousState, arrives)
@@ -385,6 +380,8 @@ class _Plan:
         self.first = np.full(trace.num_workers, -1, np.int32)
         # How many iterates before the newest one the master must keep.
         self.depth = 0
+        # The staleness of each tick when the trace repeats.
+        self.staleness = np.array(trace.staleness)
         # The gradient of tick k was evaluated at iterate k - tau_k.
         taken = np.arange(len(trace)) - trace.staleness
         for worker in range(trace.num_workers):
@@ -393,6 +390,8 @@ class _Plan:
                 # Between two arrivals, a worker receives the iterate of the second one.
                 self.first[worker] = taken[ticks[0]] or -1
                 self.next[ticks[:-1]] = taken[ticks[1:]]
+                # Its first gradient of a repetition is from after its last arrival.
+                self.staleness[ticks[0]] = len(trace) + ticks[0] - (ticks[-1] + 1)
                 back = ticks[:-1] + 1 - taken[ticks[1:]]
                 self.depth = max(self.depth, int(back.max(initial=0)))
 
@@ -445,8 +444,8 @@ def apam(
     Args:
       learning_rate: The master's learning rate, a number or a schedule.
       trace: A `dj.traces.Trace`, from a function of `dj.traces` or recorded by
-        `dj.engine.run`. It gives the order in which the gradients arrive. After its
-        last gradient, the parameters no longer change.
+        `dj.engine.run`. It gives the order in which the gradients arrive, and
+        repeats after its last gradient.
       b1: Decay rate of the moving average of the gradients.
       b2: Decay rate of the moving average of the squared gradients.
       eps: A small number that is added to the denominator of each step.
