@@ -102,17 +102,25 @@ WARNED = {
         optax.chain(optax.clip(1), SGD),
         lambda: optax.chain(optax.clip(1), send_less(SGD)),
     ),
-    "schedule-free": (
-        "add the decay first",
-        SCHEDULE_FREE(weight_decay=0.5),
-        lambda: optax.chain(DECAY, send_less(SCHEDULE_FREE())),
-    ),
-    "lars": (
-        "add the decay first",
-        optax.lars(0.1, weight_decay=0.5),
-        lambda: optax.chain(DECAY, send_less(optax.lars(0.1))),
-    ),
 }
+# Optimizers with a decay that cannot be scaled, and the same without it.
+REFUSED = {
+    "schedule-free": (SCHEDULE_FREE(weight_decay=0.5), SCHEDULE_FREE()),
+    "lars": (optax.lars(0.1, weight_decay=0.5), optax.lars(0.1)),
+}
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("name", REFUSED)
+def test_a_decay_that_would_be_too_strong_is_refused(name):
+    decaying, plain = REFUSED[name]
+    params = {"kernel": jnp.ones((2, 2))}
+    tx = send_less(decaying)
+    for _ in range(2):
+        with pytest.raises(ValueError, match="add the decay first"):
+            jax.eval_shape(tx.init, params)
+    jax.eval_shape(optax.chain(DECAY, send_less(plain)).init, params)
+    jax.eval_shape(send_less(decaying, outer="mean").init, params)
 
 
 @pytest.mark.quick
@@ -255,11 +263,11 @@ def test_a_decoupled_decay_is_not_scaled(name):
     assert all(response.reads_params) == (name != "adadelta")
 
 
-def test_a_penalty_that_is_not_proportional_gets_a_warning(caplog):
+def test_a_penalty_that_is_not_proportional_is_refused():
     """Scaling the parameters would not scale this one."""
     add_l1 = optax.stateless(lambda grads, params: grads + 0.1 * jnp.sign(params))
-    send_less(optax.chain(add_l1, SGD)).init(jnp.ones(2))
-    assert "add the decay first" in caplog.text
+    with pytest.raises(ValueError, match="add the decay first"):
+        send_less(optax.chain(add_l1, SGD)).init(jnp.ones(2))
 
 
 @pytest.mark.slow

@@ -26,8 +26,8 @@ class ShortenedSteps:
     """Multiplies the steps of SGD by a factor, and leaves those of Adam as they are.
 
     It multiplies the gradients. A weight decay that the optimizer adds to them must be
-    multiplied, too, so the optimizer gets multiplied parameters if its step reads them
-    for nothing else. What its state records of them comes from the true ones.
+    multiplied, too, so the optimizer gets multiplied parameters, which its step must
+    read for nothing else. What its state records of them comes from the true ones.
     """
 
     def __init__(self, optimizer: Optimizer):
@@ -39,8 +39,11 @@ class ShortenedSteps:
         state = self._optimizer.init(params)
         # Some optimizers cannot be traced without the axes or arguments of a step. The
         # first step then examines them, and raises any real error.
+        response = None
         with contextlib.suppress(Exception):
-            self._response(params, state, params)
+            response = self._response(params, state, params)
+        if response is not None:
+            _check_decay(response)
         return state
 
     def by(self, factor: float | jax.Array) -> Optimizer:
@@ -52,16 +55,15 @@ class ShortenedSteps:
         def update_fn(updates, state, params=None, **extra_args):
             check_trees("updates", updates)
             response = self._response(updates, state, params, **extra_args)
+            _check_decay(response)
             updates = jax.tree.map(times, updates)
             update = functools.partial(
                 self._optimizer.update, updates, state, **extra_args
             )
-            cases = zip(response.adds_decay, response.reads_params, strict=True)
-            is_scaled = [adds and not reads for adds, reads in cases]
-            if not any(is_scaled):
+            if not any(response.adds_decay):
                 return update(params)
             scaled = [times(x) for x in jax.tree.leaves(params)]
-            steps, new_state = update(_replaced(params, scaled, is_scaled))
+            steps, new_state = update(_replaced(params, scaled, response.adds_decay))
             if any(response.records_params):
                 # The compiler keeps only the records of this second update.
                 program = jax.make_jaxpr(lambda: update(params)[1])()
@@ -82,7 +84,7 @@ class ShortenedSteps:
         if structure not in self._responses:
             update = functools.partial(self._optimizer.update, **extra_args)
             self._responses[structure] = scale_response(update, updates, state, params)
-            _warn_of_limits(self._responses[structure])
+            _warn_of_threshold(self._responses[structure])
         return self._responses[structure]
 
 
@@ -93,15 +95,18 @@ def _replaced(tree: PyTree, others: list[Any], is_replaced: list[bool]) -> PyTre
     return structure.unflatten(new if replaces else old for old, new, replaces in cases)
 
 
-def _warn_of_limits(response: ScaleResponse) -> None:
-    """Names the parts of an optimizer whose meaning the factor changes."""
+def _check_decay(response: ScaleResponse) -> None:
+    """Checks that a decay that is added to the gradient can be multiplied with it."""
     if any(map(operator.and_, response.adds_decay, response.reads_params)):
-        logger.warning(
+        raise ValueError(
             "dj.send_less divides gradients by up to the number of workers before this "
-            "optimizer adds its weight decay, which makes the decay that much "
-            "stronger: add the decay first, as in "
+            "optimizer adds its weight decay, which would make the decay that much "
+            'stronger: pass outer="mean", or add the decay first, as in '
             "optax.chain(optax.add_decayed_weights(5e-4), dj.send_less(...))."
         )
+
+
+def _warn_of_threshold(response: ScaleResponse) -> None:
     if response.has_threshold:
         logger.warning(
             "dj.send_less divides gradients by up to the number of workers before this "
