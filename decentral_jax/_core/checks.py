@@ -8,8 +8,6 @@ import logging
 import math
 import numbers
 import operator
-import sys
-import traceback
 from collections.abc import Mapping
 from typing import Any, Literal, TypeVar, cast
 
@@ -216,21 +214,6 @@ def check_not_multi_steps(name: str, value: object) -> None:
     raise TypeError(
         f"{name} must be an optax optimizer, got optax.MultiSteps: {remedy}."
     )
-
-
-def warn_inside_multi_steps() -> None:
-    """Warns if `optax.MultiSteps` has called the code that is about to communicate."""
-    # It passes nothing by which an optimizer could tell, so look at the callers.
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        if frame.f_code is optax.MultiSteps.update.__code__:
-            steps = frame.f_locals.get("k_steps")  # traced if it has a schedule
-            if not isinstance(steps, int) or steps > 1:
-                warn_once(
-                    "optax.MultiSteps runs the algorithm for every batch, so with k "
-                    "batches per step the workers send k times as many bytes: replace "
-                    "optax.MultiSteps(algorithm, k) by dj.accumulate(algorithm, k), "
-                    "which takes the same steps."
-                )
 
 
 def as_table(name: str, value: Any, fill: float) -> np.ndarray:

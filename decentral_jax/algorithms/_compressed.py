@@ -21,6 +21,7 @@ from decentral_jax.transforms._base._local_optimizer import (
 )
 from decentral_jax.transforms._error_feedback._def import (
     Evaluate,
+    before_feedback,
     detached_sgd,
 )
 from decentral_jax.transforms._gossip._gossip import Order
@@ -89,7 +90,7 @@ def ef_sgd(
         seed=seed,
         axis_name=axis_name,
     )
-    return optax.chain(local_optimizer(optimizer), feed)
+    return before_feedback(local_optimizer(optimizer), feed)
 
 
 def sparta(

@@ -16,6 +16,8 @@ from decentral_jax._core.checks import (
 )
 from decentral_jax.algorithms._slow_momentum import slow_momentum_sgd, with_mean_rate
 from decentral_jax.topology import AnyTopology, complete
+from decentral_jax.transforms._base._batch_weights import weighing_chain
+from decentral_jax.transforms._base._checked import states_in
 from decentral_jax.transforms._base._local_optimizer import (
     Optimizer,
     OptimizerLike,
@@ -23,6 +25,7 @@ from decentral_jax.transforms._base._local_optimizer import (
     local_optimizer,
 )
 from decentral_jax.transforms._base._stacks import Elementwise
+from decentral_jax.transforms._error_feedback._promptness import is_prompt
 
 __all__ = [
     "diloco",
@@ -77,7 +80,7 @@ def local_sgd(
         wire_dtype=wire_dtype,
         axis_name=axis_name,
     )
-    return optax.chain(local_optimizer(optimizer), averaging)
+    return weighing_chain(local_optimizer(optimizer), averaging)
 
 
 def scaffold(
@@ -237,7 +240,7 @@ def slowmo(
         wire_dtype=wire_dtype,
         axis_name=axis_name,
     )
-    return optax.chain(local, with_mean_rate(averaging, rate, period, fragments))
+    return weighing_chain(local, with_mean_rate(averaging, rate, period, fragments))
 
 
 def diloco(
@@ -271,7 +274,9 @@ def diloco(
       period: Number of steps between two exchanges.
       outer: The optax optimizer that moves the common model :math:`z`. A schedule
         inside this optimizer advances once per period. The default is the paper's
-        `optax.sgd(0.7, momentum=0.9, nesterov=True)`.
+        `optax.sgd(0.7, momentum=0.9, nesterov=True)`. That diverges if error feedback
+        delays much of a change, so with error feedback, the default momentum is 0.3,
+        unless the compressor sends every entry with at least four bits.
       topology: If given, each worker averages only with its neighbors on this graph,
         and keeps its own :math:`z`. By default, all workers average together.
       fragments: Number of parts of the model that are exchanged in turn, which spreads
@@ -285,8 +290,7 @@ def diloco(
       exchange: A transformation that averages the changes of the workers' models, in
         place of the default all-reduce. For example, pass
         `dj.error_feedback(compressor)`. You cannot combine `exchange` with `topology`
-        or `wire_dtype`. With strong compression, the default `outer` can diverge: pass
-        `outer=optax.sgd(1.0)`, or try yours with `dj.testing.check_optimizer`.
+        or `wire_dtype`. Try an `outer` of your own with `dj.testing.check_optimizer`.
       wire_dtype: Dtype to which messages are rounded, such as "bfloat16".
       axis_name: Name of the worker axis.
 
@@ -307,20 +311,40 @@ def diloco(
       ...     optax.adamw(4e-4), period=50, topology=pairs, outer=optax.sgd(0.7, 0.5))
       >>> muloco = dj.diloco(optax.contrib.muon(0.02), period=30)
     """
-    if outer is None:
-        outer = Elementwise(*optax.sgd(0.7, momentum=0.9, nesterov=True))
-    averaging = transforms.average_parameters(
-        period=period,
-        outer=outer,
-        topology=topology,
-        fragments=fragments,
-        delay=delay,
-        blend=blend,
-        exchange=exchange,
-        wire_dtype=wire_dtype,
-        axis_name=axis_name,
-    )
-    return optax.chain(local_optimizer(optimizer), averaging)
+    local = local_optimizer(optimizer)
+
+    def with_outer(outer: optax.GradientTransformation) -> Optimizer:
+        averaging = transforms.average_parameters(
+            period=period,
+            outer=outer,
+            topology=topology,
+            fragments=fragments,
+            delay=delay,
+            blend=blend,
+            exchange=exchange,
+            wire_dtype=wire_dtype,
+            axis_name=axis_name,
+        )
+        return weighing_chain(local, averaging)
+
+    if outer is not None:
+        return with_outer(outer)
+    published = with_outer(_nesterov(0.9))
+    if exchange is None or is_prompt(exchange):
+        return published
+    # This momentum applies each change once in all, and has the same state.
+    damped = with_outer(_nesterov(0.3))
+
+    def update_fn(updates, state, params=None, **extra_args):
+        has_feedback = states_in(state[-1], transforms.ResidualState)
+        algorithm = damped if has_feedback else published
+        return algorithm.update(updates, state, params, **extra_args)
+
+    return published._replace(update=update_fn)
+
+
+def _nesterov(momentum: float) -> optax.GradientTransformation:
+    return Elementwise(*optax.sgd(0.7, momentum=momentum, nesterov=True))
 
 
 def hl_sgd(
@@ -367,7 +391,8 @@ def hl_sgd(
         hub_axis=hub_axis,
         worker_axis=worker_axis,
     )
-    return optax.chain(local_optimizer(optimizer), levels)
+    chain = weighing_chain if shares is None else optax.chain
+    return chain(local_optimizer(optimizer), levels)
 
 
 def mtgc(

@@ -52,11 +52,6 @@ class Case(NamedTuple):
     extra_args: Callable[[Step], dict[str, Any]] = lambda step: {}  # of `tx.update`
 
 
-def _compressed_diloco(**options: Any) -> optax.GradientTransformation:
-    exchange = dj.error_feedback(dj.compression.random_block(16))
-    return dj.diloco(ADAM, period=10, exchange=exchange, **options)
-
-
 def _compressed_peers(laziness: float) -> optax.GradientTransformation:
     graph = RING.lazy(laziness)
     trace = dj.peers.simulate(graph, [1.0] * WORKERS, STEPS, staleness=0)
@@ -81,12 +76,6 @@ def _send_less(optimizer: Any, ratio: int, different_data: bool) -> Any:
 
 # Each case is built on demand, because simulating the peers takes seconds.
 CASES: dict[str, Callable[[], Case]] = {
-    "diloco": lambda: Case(
-        "dj.diloco with Adam, error feedback, and random_block(16)",
-        "outer=optax.sgd(1.0)",
-        _compressed_diloco(),
-        _compressed_diloco(outer=optax.sgd(1.0)),
-    ),
     "peers": lambda: Case(
         "peers on ring(8).lazy(0.3) with top_k(ratio=50)",
         "lazy(0.05)",

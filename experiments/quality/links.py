@@ -78,6 +78,7 @@ def exchange_of_sites(
         dj.error_feedback(dj.compression.block_quantize(2, keep_zeros=True)),
         momentum=max(0.9, 1 - period / 120),
         num_exchanges=num_steps // period,
+        keep_zeros=False,
     )
     return _delayed(exchange, period, delay, num_steps, KEPT)
 

@@ -12,7 +12,7 @@ from decentral_jax.testing._trials import delay_of, gain_of
 
 compression = dj.compression
 PARAMS = {"hidden": jnp.ones((32, 64)), "output": jnp.ones((64, 10))}
-DEFAULT_OUTER = optax.sgd(0.7, 0.9, nesterov=True)
+PAPERS_OUTER = optax.sgd(0.7, 0.9, nesterov=True)
 
 
 def test_gain_and_delay_are_those_of_the_equations():
@@ -26,16 +26,16 @@ def test_the_exchange_may_have_two_axes():
     axis = {"axis_name": ("hub", "worker")}
     exchange = dj.error_feedback(compression.random_block(4), **axis)
     with pytest.raises(AssertionError, match=r"7\.0 times.*outer=optax\.sgd\(1\.0\)"):
-        dj.testing.check_optimizer(DEFAULT_OUTER, PARAMS, exchange=exchange, **axis)
+        dj.testing.check_optimizer(PAPERS_OUTER, PARAMS, exchange=exchange, **axis)
 
 
 def test_bad_arguments_are_named():
     with pytest.raises(TypeError, match="call the constructor"):
         dj.testing.check_optimizer(optax.adam, PARAMS)
     with pytest.raises(ValueError, match="at least one array"):
-        dj.testing.check_optimizer(DEFAULT_OUTER, {})
+        dj.testing.check_optimizer(PAPERS_OUTER, {})
     with pytest.raises(TypeError, match=r"dj\.error_feedback"):
-        dj.testing.check_optimizer(DEFAULT_OUTER, PARAMS, exchange=compression.sign())
+        dj.testing.check_optimizer(PAPERS_OUTER, PARAMS, exchange=compression.sign())
 
 
 def final_loss(tx):
@@ -88,9 +88,10 @@ def final_loss(tx):
 @pytest.mark.usefixtures("standard_promotion")
 def test_the_check_fails_if_training_diverges(compressor, outer, diverges):
     exchange = dj.error_feedback(compressor)
+    outer = outer or PAPERS_OUTER
     tx = dj.diloco(optax.adam(0.01), period=10, outer=outer, exchange=exchange)
     # Guessing has the loss log(10).
     assert (final_loss(tx) > 2.3) == diverges
     refusal = pytest.raises(AssertionError, match="training can diverge")
     with refusal if diverges else contextlib.nullcontext():
-        dj.testing.check_optimizer(outer or DEFAULT_OUTER, PARAMS, exchange=exchange)
+        dj.testing.check_optimizer(outer, PARAMS, exchange=exchange)

@@ -61,9 +61,9 @@ def test_zero_changes_move_nothing():
         np.testing.assert_array_equal(x, 0)
 
 
-def test_with_keep_zeros_entries_that_nobody_changes_stay():
+def test_entries_that_nobody_changes_stay():
     """The extra update is still orthogonal to the parameters."""
     params = np.float32([3, 0, 2])
-    tx = dj.adaptive_momentum(MEAN, momentum=0.0, keep_zeros=True)
+    tx = dj.adaptive_momentum(MEAN, momentum=0.0)
     found, _ = outputs(tx, of_one_worker(np.float32([1, 1, 0]), 1), params)
     close(found[0, 0], [1, N, 0])

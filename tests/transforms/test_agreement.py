@@ -111,10 +111,10 @@ def test_an_implied_residual_of_some_parameters():
     close(residual_after_one_step(exchange, changes), 3 / 13)
 
 
-def test_a_residual_that_cannot_be_measured_is_reported(caplog):
+def test_a_residual_that_cannot_be_measured_is_refused():
     exchange = optax.flatten(dj.error_feedback(TOP, detach=0.5))
-    assert residual_after_one_step(exchange, np.float32([[3, 4]])) == 0
-    assert "dj.diagnostics leaves out" in caplog.text
+    with pytest.raises(ValueError, match="put it directly around"):
+        residual_after_one_step(exchange, np.float32([[3, 4]]))
 
 
 @pytest.mark.slow

@@ -7,8 +7,7 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from tests.support.layouts import LAYOUTS, named, nested_vmap
-from tests.support.registry import ALGORITHMS
+from tests.support.layouts import LAYOUTS
 
 GRADS = np.array([1.0, 5.0, -2.0, 4.0], np.float32)
 
@@ -129,23 +128,10 @@ def test_a_nested_sum_without_weights_counts_all_means_alike(hide):
     np.testing.assert_allclose(updates[-1], -(2 + 3) / 2, rtol=1e-6)
 
 
-def test_with_both_weights_the_workers_weight_passes_unchanged():
-    scale = own(lambda u, s, p, *, worker_weight: (u * worker_weight, s))
+def test_both_weights_together_are_refused():
     arguments = {"weight": [3, 1], "worker_weight": [7, 10]}
-    assert updates_of(dj.accumulate(scale, 2), GRADS[:2], **arguments)[0][-1] == 20
-
-
-def test_a_transformation_of_the_user_may_read_worker_weight(warnings):
-    scale = own(lambda u, s, p, *, worker_weight, **_: (u * worker_weight, s))
-    tx = dj.local_sgd(scale, period=1, topology=dj.topology.complete(4))
-
-    def moved(grad, weight):
-        return updates_of(tx, [grad], worker_weight=[weight])[0][0]
-
-    weights = np.array([1.0, 0.0, 2.0, 3.0], np.float32)
-    found = jax.vmap(moved, axis_name="workers")(GRADS, weights)
-    np.testing.assert_allclose(found, np.mean(GRADS * weights), rtol=1e-6)
-    assert "rename that keyword" in warnings.text
+    with pytest.raises(ValueError, match="pass only worker_weight"):
+        updates_of(dj.accumulate(optax.sgd(1.0), 2), GRADS[:2], **arguments)
 
 
 @pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_2"])
@@ -183,7 +169,7 @@ def test_models_count_by_the_weights_of_their_workers(tx):
     weights = np.array([1.0, 0.0, 2.0, 97.0], np.float32)
     expected = -2 * np.average(GRADS, weights=weights)
     np.testing.assert_allclose(run(GRADS, weights), expected, rtol=1e-5)
-    np.testing.assert_allclose(run(GRADS, 0 * weights), -2 * GRADS.mean(), rtol=1e-5)
+    np.testing.assert_allclose(run(GRADS, 0 * weights), 0)
 
 
 @pytest.mark.slow
@@ -196,46 +182,3 @@ def test_a_worker_that_is_not_active_has_no_weight():
     found = jax.vmap(moved, axis_name="workers")(GRADS, weights, active)
     expected = np.average(GRADS, weights=weights * active)
     np.testing.assert_allclose(found, -expected, rtol=1e-5)
-
-
-def run_all_workers(algorithm, grads, **arguments):
-    """Returns the models after 24 steps, in which all gradients are constant."""
-    shape = named(algorithm.shape)
-    tx = algorithm.make(0.1)
-
-    def run(grad, arguments):
-        def step(carry, _):
-            update, state = tx.update(
-                jnp.full(10, grad), carry[1], carry[0], **arguments
-            )
-            return (carry[0] + update, state), None
-
-        params = jnp.zeros(10)
-        return jax.lax.scan(step, (params, tx.init(params)), length=24)[0][0]
-
-    by_worker = jax.tree.map(
-        lambda x: x.reshape(*shape.values()), (grads.astype(np.float32), arguments)
-    )
-    return nested_vmap(run, algorithm.shape)(*by_worker)
-
-
-@pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("name", ALGORITHMS)
-def test_no_algorithm_ignores_a_weight_silently(name, warnings):
-    algorithm, grads = ALGORITHMS[name], np.arange(8.0)
-    weights = np.eye(8, dtype=np.float32)[3]
-    try:
-        found = run_all_workers(algorithm, grads, worker_weight=weights)
-    except ValueError as error:
-        found, refusal = None, str(error)
-    if found is None:
-        assert "received worker_weight" in refusal
-    elif "ignores worker_weight" in warnings.text:
-        np.testing.assert_array_equal(found, run_all_workers(algorithm, grads))
-    else:
-        # Only one worker counts, so that its gradient is all that matters.
-        expected = run_all_workers(algorithm, np.full(8, 3.0))
-        np.testing.assert_allclose(
-            found.reshape(8, -1)[3], expected.reshape(8, -1)[3], rtol=1e-2
-        )

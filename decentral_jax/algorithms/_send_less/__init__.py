@@ -28,6 +28,7 @@ from decentral_jax.algorithms._send_less._flat import with_flat_rule
 from decentral_jax.algorithms._send_less._period import built_from_params, period_for
 from decentral_jax.algorithms._send_less._shortened_steps import ShortenedSteps
 from decentral_jax.algorithms._send_less._streaming import streamed
+from decentral_jax.transforms._base._batch_weights import weighing_chain
 from decentral_jax.transforms._base._guards import guarded
 from decentral_jax.transforms._base._local_optimizer import (
     Optimizer,
@@ -116,8 +117,8 @@ def send_less(
       An optax optimizer. Its state adds three copies of the parameters in at least
       float32, or two with the flat rule or the mean, and two more with
       `different_data`. Evaluate with `dj.eval_params`, and monitor with
-      `dj.diagnostics`. Its `update` does not accept `active`, nor `worker_weight` if
-      `different_data` is True.
+      `dj.diagnostics`. Its `update` accepts each batch's size as `worker_weight`,
+      unless `different_data` is True. It does not accept `active`.
 
     Raises:
       TypeError, ValueError: If an argument is invalid. The algorithm's `init` raises a
@@ -176,14 +177,13 @@ def send_less(
             feedback,
             momentum=_outer_momentum(period),
             num_exchanges=None if num_steps is None else num_steps // period,
-            keep_zeros=True,
             axis_name=axis_name,
         )
         averaging = average_with_any_period(momentum, period, axis_name)
         # Stored states have an empty one in the place of the identity.
         parts = optax.identity(), shortened.by(scale), averaging
         if not different_data:
-            return optax.chain(*parts)
+            return weighing_chain(*parts)
         correction = _correction(period, summed_steps, axis_name)
         return guarded(optax.chain(correction, *parts), axis_name)
 
@@ -222,7 +222,7 @@ def _with_plain_mean(
             period=period, exchange=measured, axis_name=axis_name
         )
         if not different_data:
-            return optax.chain(local, averaging)
+            return weighing_chain(local, averaging)
         correction = functools.partial(_correction, period, axis_name=axis_name)
         first = with_summed_steps(correction, period)
         return guarded(optax.chain(first, local, averaging), axis_name)

@@ -18,6 +18,7 @@ from decentral_jax.algorithms._send_less._period import (
     period_for,
     too_short,
 )
+from decentral_jax.transforms._base._batch_weights import weighing_chain
 from decentral_jax.transforms._base._local_optimizer import Optimizer
 from decentral_jax.transforms._outer_steps._flat_exchange import exchanged_bytes
 from decentral_jax.transforms._outer_steps._flat_streaming import stream_flat_changes
@@ -41,7 +42,7 @@ def with_flat_rule(
     def algorithm(params: optax.Params | None) -> Optimizer:
         params = require_params(params, "send_less")
         check_trees("params", params)
-        return optax.chain(local, exchange(params, ratio, num_steps, axis_name))
+        return weighing_chain(local, exchange(params, ratio, num_steps, axis_name))
 
     built = built_from_params(algorithm)
 

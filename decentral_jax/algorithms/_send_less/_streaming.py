@@ -14,6 +14,7 @@ from decentral_jax._rules.block_rule import Rule
 from decentral_jax._rules.turns import fitting_turns
 from decentral_jax.algorithms._send_less._period import all_reduce_bytes, too_short
 from decentral_jax.algorithms._send_less._shortened_steps import ShortenedSteps
+from decentral_jax.transforms._base._batch_weights import weighing_chain
 from decentral_jax.transforms._base._guards import guarded
 from decentral_jax.transforms._base._local_optimizer import Optimizer
 from decentral_jax.transforms._outer_steps._changed_period import with_summed_steps
@@ -53,7 +54,7 @@ def streamed(
 
         parts = shortened.by(scale), exchange._replace(update=exchange_shortened)
         if correction is None:
-            return optax.chain(*parts)
+            return weighing_chain(*parts)
         first = with_summed_steps(functools.partial(correction, period), period)
         return guarded(optax.chain(first, *parts), axis_name)
 

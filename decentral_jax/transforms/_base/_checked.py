@@ -7,7 +7,6 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from decentral_jax._collectives.axis import AxisName
 from decentral_jax._collectives.explicit import for_any_axes
 from decentral_jax._core.checks import (
     check_arrays,
@@ -20,7 +19,6 @@ from decentral_jax._core.checks import (
 )
 from decentral_jax._core.numbers import (
     PyTree,
-    mark_one_start,
     with_dtypes_of,
 )
 from decentral_jax.transforms._base._stacks import on_leaves, on_stacks
@@ -38,7 +36,6 @@ def checked(
     weighted: bool = False,
     allows_complex: bool = False,
     elementwise: bool = False,
-    equal_along: AxisName | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Constructs a transformation that checks what `init` and `update` receive.
 
@@ -46,8 +43,7 @@ def checked(
     `like` is None, they must match each other. If the transformation `sends` messages,
     `active` says that `update` accepts missing workers, and `weighted` says that it
     reads `worker_weight`. With `allows_complex`, arrays may be complex, and their
-    shapes are not compared. If only gradients are averaged, `equal_along` names the
-    axis along which the workers' parameters must be equal.
+    shapes are not compared.
 
     `elementwise` says that all entries of the parameters are treated alike. Three parts
     of the transformation are exempt: an optimizer in `on_leaves`, whose state is the
@@ -80,7 +76,6 @@ def checked(
             if params is not None:
                 check_trees("params", params, expected)
             check_trees("updates", updates, expected)
-        mark_one_start(params, equal_along)
         return update_fn(updates, state, params, **extra_args)
 
     return for_any_axes(init, update)

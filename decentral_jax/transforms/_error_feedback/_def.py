@@ -36,7 +36,6 @@ from decentral_jax._core.checks import (
     check_nobody_missing,
     check_period,
     check_trees,
-    check_weights_count,
     require_params,
 )
 from decentral_jax._core.numbers import (
@@ -44,7 +43,6 @@ from decentral_jax._core.numbers import (
     advance,
     fitted,
     is_narrow,
-    mark_one_start,
     sendable,
     starting_copy,
     wide,
@@ -57,6 +55,12 @@ from decentral_jax.compression._base import (
     selection_in,
 )
 from decentral_jax.compression._selection import for_many_leaves
+from decentral_jax.transforms._base._batch_weights import (
+    no_batch_weights,
+    record_batch,
+    weighing_chain,
+    weight_of_change,
+)
 from decentral_jax.transforms._base._local_optimizer import (
     Optimizer,
     OptimizerLike,
@@ -67,7 +71,12 @@ from decentral_jax.transforms._base._stacks import (
     average_compressed,
     first_memory,
 )
+from decentral_jax.transforms._base._worker_shares import weighted_gradients
 from decentral_jax.transforms._error_feedback import _def_sparse
+from decentral_jax.transforms._error_feedback._promptness import (
+    loses_little,
+    with_promptness,
+)
 
 __all__ = ["AveragedState", "DetachedState", "ResidualState", "error_feedback"]
 
@@ -123,6 +132,9 @@ class DetachedState(NamedTuple):
     # State of the `compressor` that you pass to `dj.error_feedback`, equal on all
     # workers.
     memory: PyTree
+    # shape=(5,), dtype=float32: internal record of this worker's recent values of
+    # `worker_weight`; zeros if it has passed none
+    batch_weights: PyTree = ()
 
     # A checkpoint must have the same lambda: with another one, the same parameters
     # would imply another residual.
@@ -191,6 +203,9 @@ def error_feedback(
     it must come after the optimizer, and `update` needs `params`.
     :doc:`/reference/compression` says what each worker stores.
 
+    If `update` gets a `worker_weight`, :math:`u_i` is multiplied by that weight over
+    the workers' mean weight, which takes an all-reduce of one number in every step.
+
     Args:
       compressor: Compressor :math:`C`, from `dj.compression`.
       detach: Weight :math:`\lambda` of the residual, in [0, 1]. A JAX array, as from
@@ -249,12 +264,20 @@ def error_feedback(
         kind = AveragedState if evaluate == "averaged" else DetachedState
         small = injected or detach < SMALL_DETACH
         if small or period > 1 or is_narrow(params):
-            return kind(count, copies, zeros, (), memory)
-        return kind(count, copies, (), jnp.asarray(detach, float), memory)
+            return kind(count, copies, zeros, (), memory, no_batch_weights())
+        constant = jnp.asarray(detach, float)
+        return kind(count, copies, (), constant, memory, no_batch_weights())
 
-    def update_fn(updates, state, params=None, **extra_args):
+    def update_fn(
+        updates,
+        state,
+        params=None,
+        *,
+        worker_weight=None,
+        _typical_weight=None,
+        **extra_args,
+    ):
         check_nobody_missing(extra_args, "error_feedback")
-        check_weights_count(extra_args, "error_feedback")
         is_attached = isinstance(state, ResidualState)
         if not is_attached:
             require_params(params, f"error_feedback with {needs_model}")
@@ -263,8 +286,12 @@ def error_feedback(
         copy = state.residual if is_attached else state.shared
         check_trees("updates", updates, copy)
         check_trees("params", like, copy)
-        mark_one_start(params, axis_name, state.count)
         axis, us = WorkerAxis.bind(axis_name), jax.tree.map(wide, updates)
+        if worker_weight is not None and not is_attached:
+            us, record = record_batch(us, state, 1, worker_weight, _typical_weight)
+            worker_weight = weight_of_change(record, state.count, 1)
+            state = state._replace(batch_weights=record)
+        us = weighted_gradients(us, worker_weight, axis_name)
         update = _update_attached if is_attached else _update_detached
         moved, state = update(rule, us, state, like, axis)
         return optax.tree.cast_like(moved, like), state
@@ -272,7 +299,8 @@ def error_feedback(
     # A selection has one key per leaf, so it needs the leaves.
     takes_stacks = selection is None
     kind = Elementwise if takes_stacks else optax.GradientTransformationExtraArgs
-    return kind(*for_any_axes(init_fn, update_fn))
+    feed = kind(*for_any_axes(init_fn, update_fn))
+    return with_promptness(feed, loses_little(compressor))
 
 
 class _Rule(NamedTuple):
@@ -342,7 +370,7 @@ def _update_detached(
         return rule.pending(implied_residual(x, own, rule.detach), u)
 
     def begin(shared):
-        return starting_copy(shared, params, state.count, None)
+        return starting_copy(shared, params, state.count)
 
     def alone(us, shared, residual, memory):
         # Only the first step of a period asks whether it is the first of the run.
@@ -374,7 +402,9 @@ def _update_detached(
     moved, shared, residual, memory = axis.cond_every(
         rule.period, count, send, alone, *operands
     )
-    return moved, type(state)(count, shared, residual, state.detach, memory)
+    return moved, state._replace(
+        count=count, shared=shared, residual=residual, memory=memory
+    )
 
 
 def detached_sgd(
@@ -403,6 +433,8 @@ def detached_sgd(
     - "DEF-A" evaluates :math:`x`. With random blocks, :math:`x` behaves like a moving
       average of DEF's models: it is less noisy, but it lags. It changes only at
       exchanges, so with a `period` above 1, end training right after an exchange.
+
+    `update` accepts each batch's size as `worker_weight`; see :doc:`/reference/steps`.
 
     Args:
       optimizer: An optax optimizer, or a learning rate or schedule for plain SGD.
@@ -436,4 +468,22 @@ def detached_sgd(
         seed=seed,
         axis_name=axis_name,
     )
-    return optax.chain(local_optimizer(optimizer), feed)
+    return before_feedback(local_optimizer(optimizer), feed)
+
+
+def before_feedback(local: Optimizer, feed: Optimizer) -> Optimizer:
+    """Chains each worker's optimizer and `error_feedback`, and weighs the gradients."""
+    chain = weighing_chain(local, feed)
+
+    def update_fn(updates, state, params=None, **extra_args):
+        has_weight = extra_args.get("worker_weight") is not None
+        if has_weight and isinstance(state[-1], ResidualState):
+            raise ValueError(
+                "error feedback with detach=0 and period=1 cannot weigh the batches of "
+                "each worker's optimizer, but received worker_weight: use "
+                "dj.detached_sgd with a detach above 0, or compress the gradients, as "
+                "in optax.chain(dj.error_feedback(compressor), optimizer)."
+            )
+        return chain.update(updates, state, params, **extra_args)
+
+    return chain._replace(update=update_fn)

@@ -113,7 +113,7 @@ def error_reset(
             return rest, shared, memory
 
         # Every step: average the compressed updates, and add the rest to the error.
-        before = starting_copy(state.shared, params, state.count, axis_name)
+        before = starting_copy(state.shared, params, state.count)
         given = jax.tree.map(wide, updates), before, state.memory[0]
         rest, shared, memory = synchronize(compressor, keys[0], *given)
         # In float32 the error is the difference of two models, and is not kept.

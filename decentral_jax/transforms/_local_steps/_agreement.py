@@ -1,6 +1,5 @@
 """Diagnostics: how similar the workers' changes are, and how much is still unsent."""
 
-import logging
 from functools import partial
 from typing import NamedTuple
 
@@ -32,10 +31,12 @@ from decentral_jax.transforms._error_feedback._def import (
     implied_residual,
 )
 from decentral_jax.transforms._error_feedback._error_reset import ErrorResetState
+from decentral_jax.transforms._error_feedback._promptness import (
+    is_prompt,
+    with_promptness,
+)
 
 __all__ = ["AgreementState", "diagnostics", "measure_agreement"]
-
-logger = logging.getLogger(__name__)
 
 
 class AgreementState(NamedTuple):
@@ -109,7 +110,7 @@ def measure_agreement(
         scaled = partial(for_squared_norm, "The agreement of dj.measure_agreement")
         trees = scaled(updates), list(map(scaled, residuals)), scaled(mean)
         axis = WorkerAxis.bind(axis_name)
-        axes = axis.model_axes(updates, state.agreement)
+        axes = axis.model_axes(updates)
         norms = jnp.stack([_squared_norm(x, dtype) for x in counted_once(trees, axes)])
         norms = model_sum(sum_over_parts(norms), axes)
         if worker_share is None:
@@ -128,7 +129,7 @@ def measure_agreement(
         residual = safe_sqrt(_ratio(residual, scaled_change))
         return mean, AgreementState(agreement, residual, new)
 
-    return for_any_axes(init_fn, update_fn)
+    return with_promptness(for_any_axes(init_fn, update_fn), is_prompt(exchange))
 
 
 def _ratio(numerator: jax.Array, denominator: jax.Array) -> jax.Array:
@@ -143,12 +144,11 @@ def _residuals(state: optax.OptState, params: PyTree, updates: PyTree) -> list[P
         # The state leaves out a residual that follows from the new parameters.
         new_params = _part_like(found.shared, optax.apply_updates(params, updates))
         if new_params is None:
-            logger.warning(
-                "dj.diagnostics leaves out the residual of an exchange that gets "
-                "reshaped parameters, as in optax.flatten: put dj.measure_agreement "
-                "directly around dj.error_feedback or dj.error_reset"
+            raise ValueError(
+                "dj.measure_agreement cannot find the residual of an exchange that "
+                "gets reshaped parameters, as in optax.flatten: put it directly around "
+                "dj.error_feedback or dj.error_reset."
             )
-            return ()
         shared = starting_copy(found.shared, new_params, found.count)
         return implied_residual(shared, new_params, detach)
 

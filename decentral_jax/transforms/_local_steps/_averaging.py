@@ -17,7 +17,6 @@ from decentral_jax._core.checks import (
     check_interval,
     check_optimizer,
     check_period,
-    check_weight,
     check_wire_dtype,
 )
 from decentral_jax._core.numbers import (
@@ -33,6 +32,11 @@ from decentral_jax._rules.outer_step import displacement, outer_step
 from decentral_jax.evaluation import evaluated
 from decentral_jax.mixing import average, mix
 from decentral_jax.topology import AnyTopology, check_topology
+from decentral_jax.transforms._base._batch_weights import (
+    no_batch_weights,
+    record_batch,
+    weight_of_change,
+)
 from decentral_jax.transforms._base._checked import check_exchange, checked, states_in
 from decentral_jax.transforms._base._stacks import Elementwise, Stacks, on_leaves
 from decentral_jax.transforms._base._worker_shares import (
@@ -96,7 +100,6 @@ def average_gradients(
         needs_params=False,
         weighted=True,
         allows_complex=True,
-        equal_along=axis_name,
     )
 
 
@@ -115,16 +118,18 @@ class PeriodicAveragingState(NamedTuple):
     # Internal record from which `dj.eval_params` learns which parameters you have
     # excluded from the averaging with `optax.masked` or `optax.partition`.
     covers: PyTree = ()
+    # shape=(5,), dtype=float32: internal record of this worker's recent values of
+    # `worker_weight`; zeros if it has passed none
+    batch_weights: PyTree = ()
 
 
 class ExchangeState(PeriodicAveragingState):
     """State of `average_parameters` if its argument `exchange` is given.
 
-    For the meaning of the fields `count`, `start`, and `covers`, see
-    `PeriodicAveragingState`. The field `outer` holds the states of two transformations:
-    the one that you passed as `exchange`, and the outer optimizer. It has one such pair
-    for each part into which the argument `fragments` divides the model. The state of
-    `exchange` can differ between workers.
+    The field `outer` holds the states of two transformations: the one that you passed
+    as `exchange`, and the outer optimizer. It has one such pair for each part into
+    which the argument `fragments` divides the model. The state of `exchange` can differ
+    between workers. For the other fields, see `PeriodicAveragingState`.
     """
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
@@ -164,12 +169,15 @@ def average_parameters(
     .. math::
        z \leftarrow z + \mathrm{outer}(z - \bar x), \qquad x_i \leftarrow z.
 
-    `update` takes two keyword arguments, which matter only in steps that send:
+    `update` takes two keyword arguments:
 
-    - `active=False` leaves this worker out of the average. It needs `exchange=None`,
-      and any `topology` must be symmetric, without negative weights.
-    - `worker_weight` is this worker's weight in the mean, such as the size of its data
-      set. It needs `topology=None`.
+    - `active=False`, in a step that sends, leaves this worker out of the average. It
+      needs `exchange=None`, and any `topology` must be symmetric, without negative
+      weights.
+    - `worker_weight` is the size of this step's batch, or of the worker's data set. An
+      update of weight 0 is dropped, and the worker's change counts by the mean weight
+      of its other updates in the period. `dj.local_sgd` and the like also weigh each
+      gradient, which this transformation does not see. It needs `topology=None`.
 
     :doc:`/reference/algorithms` has the memory, the bytes, and the layout of fragments,
     and :doc:`/reference/topologies` the rules for inactive and diverged workers.
@@ -238,14 +246,28 @@ def average_parameters(
         if not plain:
             start = jax.tree.map(wide_copy, params)
             states = tuple(exchanging.init(part.take(start)) for part in parts)
-        return kind(jnp.zeros([], jnp.int32), start, states, covered(params))
+        count = jnp.zeros([], jnp.int32)
+        return kind(count, start, states, covered(params), no_batch_weights())
 
     def update_fn(
-        updates, state, params, *, active=None, worker_weight=None, **extra_args
+        updates,
+        state,
+        params,
+        *,
+        active=None,
+        worker_weight=None,
+        _typical_weight=None,
+        **extra_args,
     ):
         count = advance(state.count, period * rounds)
         earlier = (count - 1) // period  # exchanges of each part
-        weight = _weight_of_worker(active, worker_weight)
+        updates, batch_weights = record_batch(
+            updates, state, period, worker_weight, _typical_weight
+        )
+        weight = None if active is None else check_active(active)
+        if worker_weight is not None:
+            own = weight_of_change(batch_weights, count, period)
+            weight = own if weight is None else jnp.where(weight, own, 0)
         exchanged = partial(exchanging.update, number=earlier, weight=weight)
         rule = _Rule(exchanged, blend if blends else None)
 
@@ -257,8 +279,7 @@ def average_parameters(
             ]
 
         def begin(updates, start, states):
-            along = axis_name if topology is None else None
-            return updates, starting_copy(start, params, state.count, along), states
+            return updates, starting_copy(start, params, state.count), states
 
         # Only the first step of a period asks whether it is the first of the run. Other
         # local steps do not touch the common model, and the branches still repeat.
@@ -278,7 +299,7 @@ def average_parameters(
         for stage in stages:
             given = axis.switch_in_turn(period, stage, count, *given)
         updates, start, states = given
-        return updates, kind(count, start, states, state.covers)
+        return updates, kind(count, start, states, state.covers, batch_weights)
 
     name = "average_parameters" + " with exchange" * (exchange is not None)
     name += " with a topology" * (topology is not None)
@@ -290,14 +311,6 @@ def average_parameters(
         weighted=topology is None,
         elementwise=True,
     )
-
-
-def _weight_of_worker(active: Any, worker_weight: Any) -> jax.Array | None:
-    """Returns how much a worker counts in an exchange; None if all count alike."""
-    if worker_weight is None:
-        return None if active is None else check_active(active)
-    weight = check_weight("worker_weight", worker_weight)
-    return weight if active is None else jnp.where(check_active(active), weight, 0)
 
 
 def _check_exchange(exchange: Any, topology: Any, wire_dtype: Any) -> None:

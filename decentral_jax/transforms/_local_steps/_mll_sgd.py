@@ -30,17 +30,24 @@ from jax.core import Tracer
 
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
 from decentral_jax._collectives.explicit import for_any_axes
-from decentral_jax._collectives.gossip import hub_average
+from decentral_jax._collectives.gossip import hub_average, topologies_of
 from decentral_jax._core.checks import (
     as_table,
     check_axis_name,
     check_int,
     check_optimizer,
 )
-from decentral_jax._core.numbers import PyTree, advance, weighted_model
+from decentral_jax._core.numbers import PyTree, advance, weighted, weighted_model, wide
 from decentral_jax._core.states import covered
 from decentral_jax._core.wording import counted
+from decentral_jax.mixing import mix
 from decentral_jax.topology import AnyTopology, check_topology
+from decentral_jax.transforms._base._batch_weights import (
+    no_batch_weights,
+    record_batch,
+    weighing_chain,
+    weight_of_change,
+)
 from decentral_jax.transforms._base._checked import checked
 from decentral_jax.transforms._base._local_optimizer import (
     Optimizer,
@@ -52,6 +59,7 @@ from decentral_jax.transforms._base._used_gradients import (
     uses_gradient,
     with_gradient_rule,
 )
+from decentral_jax.transforms._base._worker_shares import times_share
 
 __all__ = [
     "MultiLevelSharesState",
@@ -178,6 +186,9 @@ class MultiLevelState(NamedTuple):
     # Internal record from which `dj.eval_params` learns which parameters you have
     # excluded from the averaging with `optax.masked` or `optax.partition`.
     covers: PyTree = ()
+    # shape=(5,), dtype=float32: internal record of this worker's recent values of
+    # `worker_weight`; zeros if it has passed none
+    batch_weights: PyTree = ()
 
 
 class MultiLevelSharesState(NamedTuple):
@@ -234,6 +245,10 @@ def multi_level(
     schedule. If the hubs have unequal shares, :math:`H` must be symmetric, without
     negative weights, and is adjusted for you with `dj.topology.reweighted`.
 
+    Without `shares`, `update` accepts `worker_weight`, as that of
+    `dj.average_parameters` does. :math:`H` must then meet the same conditions, and each
+    gossip round also gathers one number from every hub.
+
     Place this transformation last in a chain. :doc:`/reference/algorithms` has the
     bytes, and :doc:`/papers/mll_sgd` a whole program.
 
@@ -262,21 +277,42 @@ def multi_level(
     def init_fn(params):
         count = jnp.zeros([], jnp.int32)
         if table is None:
-            return MultiLevelState(count, covered(params))
+            return MultiLevelState(count, covered(params), no_batch_weights())
         return MultiLevelSharesState(count, jnp.ones([], float), covered(params))
 
-    def update_fn(updates, state, params, **extra_args):
+    def update_fn(
+        updates,
+        state,
+        params,
+        *,
+        worker_weight=None,
+        _typical_weight=None,
+        **extra_args,
+    ):
         # Counted from 1 here: tick tau is the first one that averages.
         count = advance(state.count, q * tau * hub_topology.period)
         axis = WorkerAxis.bind(axes)
         tick = axis.unvmap(count)
+        own_weight = None
+        if worker_weight is not None:
+            _check_can_weigh(hub_topology)
+            updates, record = record_batch(
+                updates, state, q * tau, worker_weight, _typical_weight
+            )
+            own_weight = weight_of_change(record, count, q * tau)
+            state = state._replace(batch_weights=record)
 
         # The update that takes parameters to the average inside the hub, mixed with
         # other hubs if there is a topology.
         def average(topology, updates, params):
             adapted = optax.apply_updates(params, updates)
             round_number = tick // (q * tau) - 1
-            mean = hub_average(adapted, topology, table, round_number, *axes)
+            if own_weight is None:
+                mean = hub_average(adapted, topology, table, round_number, *axes)
+            else:
+                mean = _weighted_average(
+                    adapted, topology, own_weight, round_number, *axes
+                )
             return optax.tree.sub(mean, params)
 
         # Every q-th average also mixes between hubs.
@@ -288,13 +324,59 @@ def multi_level(
             tau, tick, exchange, optax.tree.cast_like, updates, params
         )
         if table is None:
-            return updates, MultiLevelState(count, state.covers)
+            return updates, state._replace(count=count)
         # The data sizes are known where the worker's number is, which `init` may lack.
         hub, worker = (WorkerAxis.bind(name).index for name in axes)
         weight = jnp.asarray(table.size * table, float)[hub, worker]
         return updates, MultiLevelSharesState(count, weight, state.covers)
 
-    return checked("multi_level", init_fn, update_fn, elementwise=True)
+    name = "multi_level" if table is None else "multi_level with shares"
+    return checked(name, init_fn, update_fn, weighted=table is None, elementwise=True)
+
+
+def _check_can_weigh(hub_topology: AnyTopology) -> None:
+    rounds = topologies_of(hub_topology)
+    if not all(one.is_symmetric and (one.matrix >= 0).all() for one in rounds):
+        raise ValueError(
+            f"multi_level cannot weigh hubs on {hub_topology!r}, but received "
+            "worker_weight: pass a symmetric hub_topology without negative weights, "
+            "such as a ring."
+        )
+
+
+def _weighted_average(
+    models: PyTree,
+    topology: AnyTopology | None,
+    weight: jax.Array,
+    step: jax.Array,
+    hub_axis: str,
+    worker_axis: str,
+) -> PyTree:
+    """Performs `hub_average` with weights that are known only during the run.
+
+    With the hubs' weights b, hub d moves by the sum of H_dj b_j (z_j - z_d) over j,
+    divided by the largest entry of Hb. That preserves the mean weighted by b, and is
+    the usual gossip if all b_j are equal.
+    """
+    average = partial(
+        hub_average, shares=None, step=step, hub_axis=hub_axis, worker_axis=worker_axis
+    )
+    scaled, _ = times_share(models, weight, worker_axis, if_all_zero=1)
+    hub_model = average(scaled, None)
+    if topology is None:
+        return hub_model
+    hub_weight = WorkerAxis.bind(worker_axis).mean_of_few(weight)
+    mixed_weight = mix(hub_weight, topology, hub_axis, step=step)
+    largest = WorkerAxis.bind(hub_axis).gather(mixed_weight).max()
+    sent, replaced = (
+        jnp.where(largest > 0, x / largest, 1) for x in (hub_weight, mixed_weight)
+    )
+    received = average(jax.tree.map(lambda z: weighted(z, sent), hub_model), topology)
+
+    def moved(own: jax.Array, others: jax.Array) -> jax.Array:
+        return (weighted(wide(own), 1 - replaced) + wide(others)).astype(own.dtype)
+
+    return jax.tree.map(moved, hub_model, received)
 
 
 def _shares(
@@ -356,7 +438,8 @@ def mll_sgd(
         or a nested list with one row per hub and one number per worker.
       shares: The fraction of all data that each worker holds, as a nested list with one
         row per hub. Workers and hubs count in proportion to their data; the weights of
-        `hub_topology` are adjusted for you. None means equal fractions.
+        `hub_topology` are adjusted for you. With None, all count equally, unless
+        `update` gets each batch's size as `worker_weight`.
       seed: Seed for the random choice of which workers take a step in each tick.
       hub_axis: Name of the axis of the hubs.
       worker_axis: Name of the axis of the workers within a hub.
@@ -390,6 +473,5 @@ def mll_sgd(
         worker_axis=worker_axis,
     )
     takes_step = partial(uses_gradient, parts[0])
-    return with_gradient_rule(
-        optax.chain(*parts, levels), OperatingRatesState, takes_step
-    )
+    chain = weighing_chain if shares is None else optax.chain
+    return with_gradient_rule(chain(*parts, levels), OperatingRatesState, takes_step)

@@ -71,6 +71,10 @@ def d_grab(
     microbatch count as one example, with `dj.data.ordered_batches`: a step then needs
     only two gradients.
 
+    With `worker_weight` in `update`, each worker's gradients count by that weight, in
+    the mean and in the balance. A `dj.accumulate` later in the chain weighs by each
+    worker's own values, so it must then wrap `dj.all_reduce_sgd`.
+
     Args:
       num_examples: Number of examples that each worker visits in one epoch.
       num_workers: Number of workers.

@@ -18,7 +18,6 @@ from decentral_jax._core.checks import (
     check_int,
     check_nobody_missing,
     check_trees,
-    check_weights_count,
     require_params,
 )
 from decentral_jax._core.nnx import values
@@ -26,6 +25,7 @@ from decentral_jax._core.numbers import PyTree, is_placeholder
 from decentral_jax._core.states import NO_PARAMETERS
 from decentral_jax._core.varying import barrier
 from decentral_jax.transforms._base._checked import states_in
+from decentral_jax.transforms._base._worker_shares import weighted_gradients
 from decentral_jax.transforms._ordering._balancing import Leaves, Split
 
 __all__ = ["OrderingState", "next_examples", "random_reshuffling"]
@@ -145,13 +145,13 @@ def ordering(
             sums = start(jax.tree.leaves(params))
         return OrderingState(epoch, position, order, jnp.copy(order), sums)
 
-    def update_fn(updates, state, params=None, **extra_args):
+    def update_fn(updates, state, params=None, *, worker_weight=None, **extra_args):
+        axis = WorkerAxis.bind(axis_name)
+        batch = check_examples(updates, params, name)
         if for_all:
             check_nobody_missing(extra_args, name)
-            check_weights_count(extra_args, name)
-        axis = WorkerAxis.bind(axis_name)
+            updates = weighted_gradients(updates, worker_weight, axis_name)
         leaves, structure = jax.tree.flatten(updates)
-        batch = check_examples(updates, params, name)
         if jax.tree.leaves(state.balance):
             # Dense layers return transposed gradients. Rearrange them once: otherwise
             # XLA does so for the mean and for the balance, and needs more memory.

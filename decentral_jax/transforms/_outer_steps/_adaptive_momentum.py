@@ -46,7 +46,7 @@ def adaptive_momentum(
     *,
     momentum: float | jax.Array = 0.9,
     num_exchanges: int | None = None,
-    keep_zeros: bool = False,
+    keep_zeros: bool = True,
     axis_name: AxisName = "workers",
 ) -> optax.GradientTransformationExtraArgs:
     r"""Averages the workers' model changes, and enlarges the mean the more they differ.
@@ -79,7 +79,8 @@ def adaptive_momentum(
         not fade out: :math:`\phi = 1`.
       keep_zeros: Whether the extra update leaves out entries whose mean change is
         exactly 0, such as unused rows of an embedding table. :math:`\bar d_\perp` is
-        then computed among the other entries.
+        then computed among the other entries. False moves such rows, and serves to
+        simulate sites with a `period`.
       axis_name: Name of the worker axis.
 
     References:

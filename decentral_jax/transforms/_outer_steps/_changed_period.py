@@ -76,8 +76,6 @@ def average_with_any_period(
         return average_parameters(period=period, exchange=exchange, axis_name=axis_name)
 
     def update_fn(updates, state, params=None, **extra_args):
-        # The mark of `average_parameters` gets a computed count, and so is not found.
-        numbers.mark_one_start(params, axis_name, state.count)
         counters = read_counters(state, period)
 
         def convert_and_exchange(changes, old, common, **extra_args):

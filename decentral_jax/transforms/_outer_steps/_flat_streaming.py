@@ -13,7 +13,6 @@ from jax import lax
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
 from decentral_jax._collectives.devices import computed_before_use
 from decentral_jax._collectives.inner import sum_over_parts
-from decentral_jax._core.checks import check_weight
 from decentral_jax._core.numbers import advance, wide, widest
 from decentral_jax._jaxpr_analysis.overlap import beside_gradient
 from decentral_jax._rules import flat_rule as rule
@@ -22,6 +21,7 @@ from decentral_jax._rules.block_rule import kept_share
 from decentral_jax._rules.outer_step import displacement
 from decentral_jax._rules.tile_fragments import Box, Panels, resized, tile_numbers
 from decentral_jax._rules.turns import steps_left, turn_after
+from decentral_jax.transforms._base._batch_weights import record_batch, weight_of_change
 from decentral_jax.transforms._base._checked import checked
 from decentral_jax.transforms._base._joined_leaves import joining_leaves
 from decentral_jax.transforms._outer_steps._streaming import (
@@ -51,10 +51,23 @@ def stream_flat_changes(
     """Constructs `stream_changes` for the flat rule, from checked arguments."""
     stride = period // fragments
 
-    def update_fn(updates, state, params, *, worker_weight=None, **extra_args):
+    def update_fn(
+        updates,
+        state,
+        params,
+        *,
+        worker_weight=None,
+        _typical_weight=None,
+        **extra_args,
+    ):
         axis = WorkerAxis.bind(axis_name)
+        weight = None
         if worker_weight is not None:
-            worker_weight = check_weight("worker_weight", worker_weight)
+            weight = weight_of_change(state.batch_weights, state.count, period)
+        updates, batch_weights = record_batch(
+            updates, state, period, worker_weight, _typical_weight
+        )
+        state = state._replace(batch_weights=batch_weights)
         count = advance(state.count, period)
         updates = optax.tree.cast_like(updates, params)
         own, structure = jax.tree.flatten(params)
@@ -75,7 +88,7 @@ def stream_flat_changes(
             step = functools.partial(
                 rule.outer_step, rule=RULE, steps=period, remaining=remaining
             )
-            return _exchange(fragment, panels.height, step, worker_weight, axis)
+            return _exchange(fragment, panels.height, step, weight, axis)
 
         def rest():
             zeros = jnp.zeros_like(like)

@@ -14,7 +14,6 @@ from decentral_jax._core.checks import (
     check_axis_name,
     check_int,
     check_period,
-    check_weight,
 )
 from decentral_jax._core.numbers import (
     PyTree,
@@ -29,6 +28,11 @@ from decentral_jax._core.numbers import (
 )
 from decentral_jax._rules import block_rule as rule
 from decentral_jax._rules.turns import Fragment, Turns, steps_left, turn_after
+from decentral_jax.transforms._base._batch_weights import (
+    no_batch_weights,
+    record_batch,
+    weight_of_change,
+)
 from decentral_jax.transforms._base._checked import checked
 from decentral_jax.transforms._base._joined_leaves import joining_leaves
 from decentral_jax.transforms._local_steps._agreement import AgreementState
@@ -48,6 +52,9 @@ class StreamingState(NamedTuple):
     # With a `delay` above 1, each fragment of the parameters as it was sent; else ().
     sent: optax.Params
     measured: AgreementState  # for `dj.diagnostics`: moving averages over a period
+    # shape=(5,), dtype=float32: internal record of this worker's recent values of
+    # `worker_weight`; zeros if it has passed none
+    batch_weights: PyTree = ()
 
     schedules = ("count",)  # continues if the number of workers changes
 
@@ -89,9 +96,9 @@ def stream_changes(
       axis_name: Name of the worker axis.
 
     Returns:
-      An optax transformation, whose `update` accepts `worker_weight`. Its state holds
-      three copies of the parameters in at least float32, and a fourth copy if `delay`
-      is above 1.
+      An optax transformation, whose `update` accepts `worker_weight` as that of
+      `dj.average_parameters` does. Its state holds three copies of the parameters in at
+      least float32, and a fourth copy if `delay` is above 1.
 
     Raises:
       TypeError, ValueError: If an argument is invalid, or if a run of `num_steps` steps
@@ -124,11 +131,22 @@ def stream_changes(
 
     # `dj.send_less` passes `_shortening`: a factor, and which leaves it applies to.
     def update_fn(
-        updates, state, params, *, worker_weight=None, _shortening=None, **extra_args
+        updates,
+        state,
+        params,
+        *,
+        worker_weight=None,
+        _typical_weight=None,
+        _shortening=None,
+        **extra_args,
     ):
         axis = WorkerAxis.bind(axis_name)
+        updates, batch_weights = record_batch(
+            updates, state, period, worker_weight, _typical_weight
+        )
+        weight = None
         if worker_weight is not None:
-            worker_weight = check_weight("worker_weight", worker_weight)
+            weight = weight_of_change(state.batch_weights, state.count, period)
         turns = Turns(jax.tree.leaves(params), fragments, axis.size)
         # A fragment is sent at the start of a stride, and arrives within it. Before the
         # first step, nothing has changed, so the first stride sends zeros.
@@ -147,7 +165,7 @@ def stream_changes(
                 start, _ = take(jax.tree.map(rounded_like, state.common, params))
             changes = optax.tree.sub(start, own)
             means, agreements, residual, norms = _exchange(
-                changes, residual, worker_weight, axis, widest(params)
+                changes, residual, weight, axis, widest(params)
             )
             remaining = steps_left(steps_done, num_steps)
             step = functools.partial(
@@ -192,7 +210,7 @@ def stream_changes(
         (state,) = axis.switch_in_turn(stride, [(1, send)], count, state)
         updates = optax.tree.cast_like(updates, params)
         (updates,) = axis.switch_in_turn(stride, [(delay, arrive)], count, updates)
-        return updates, state._replace(count=count)
+        return updates, state._replace(count=count, batch_weights=batch_weights)
 
     update = joining_leaves(update_fn, axis_name)
     return checked("stream_changes", init_fn, update, like="common", weighted=True)
@@ -208,6 +226,7 @@ def first_state(params: optax.Params) -> StreamingState:
         residual=(),
         sent=(),
         measured=AgreementState(zero(), zero(), ()),
+        batch_weights=no_batch_weights(),
     )
 
 
@@ -217,7 +236,7 @@ def with_first_model(
     """In the first step of a run, takes the parameters for the common model."""
 
     def begin(common):
-        return (starting_copy(common, params, state.count, axis.name),)
+        return (starting_copy(common, params, state.count),)
 
     # Only the first step of a period asks whether it is the first of the run.
     (common,) = axis.switch_in_turn(period, [(0, begin)], state.count, state.common)

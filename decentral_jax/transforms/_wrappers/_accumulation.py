@@ -121,8 +121,8 @@ def accumulate(
 
     - `weight` is :math:`w_t`, such as the batch's number of tokens.
     - `worker_weight` is :math:`w_t`, too, and the sum of these weights also becomes the
-      worker's weight in `dj.average_gradients`. An algorithm that cannot weight
-      workers, such as `dj.d_psgd`, ignores that sum with a warning.
+      algorithm's `worker_weight`. An algorithm that cannot weigh workers, such as
+      `dj.d_psgd`, refuses it. Pass only one of the two.
     - `flush=True`, on all workers, takes the step at once with the gradients collected
       so far, for example at the end of an epoch.
 
@@ -214,6 +214,11 @@ def _weight_of(extra_args: Mapping[str, Any]) -> jax.Array:
     names = [k for k in ("weight", "worker_weight") if extra_args.get(k) is not None]
     if not names:
         return jnp.ones([], jnp.float32)
+    if len(names) > 1:
+        raise ValueError(
+            "dj.accumulate takes weight or worker_weight, got both: pass only "
+            "worker_weight, which weighs the batches, too."
+        )
     # Inside another `accumulate`, a gradient is the mean of several.
     name = names[0]
     return check_weight(name, extra_args.get(SUMMED_WEIGHT, extra_args[name]))
