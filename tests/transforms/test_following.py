@@ -1,4 +1,4 @@
-"""An optimizer's own model is noticed, and `follow_exchanges` moves it."""
+"""An optimizer's own model moves along with the parameters."""
 
 import contextlib
 
@@ -11,7 +11,7 @@ import pytest
 
 import decentral_jax as dj
 from benchmarks.support.master_weights import with_master_weights
-from decentral_jax.transforms._base._master_weights import warn_of_master_weights
+from decentral_jax.transforms._base._master_weights import with_following_masters
 from tests.support.optax_optimizers import (
     MOVING_AVERAGE,
     OPTIMIZERS,
@@ -76,40 +76,92 @@ def test_a_schedule_free_optimizer_does_not_return_to_its_first_parameters():
     np.testing.assert_allclose(evaluate(jnp.zeros(1)), 4.9, rtol=1e-6)
 
 
+def trained(tx, dtype="float32", steps=21):
+    """Returns the models of four workers with different data."""
+
+    def worker(target):
+        def one(carry, _):
+            grads = jax.tree.map(lambda x: x - target, carry[0])
+            return step(tx, *carry, optax.tree.cast(grads, dtype)), None
+
+        start = {"a": jnp.ones(16, dtype), "b": jnp.ones(16, dtype)}
+        return jax.lax.scan(one, (start, tx.init(start)), length=steps)[0][0]
+
+    models = jax.jit(jax.vmap(worker, axis_name="workers"))(jnp.array([-4.0, 0, 2, 8]))
+    return optax.tree.cast(models, "float32")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
-def test_an_algorithm_names_undoing_steps_once_and_the_remedy_is_silent(name, caplog):
-    params = {"w": jnp.ones((64, 32), "bfloat16")}
-    optimizer = with_master_weights(optax.adamw(0.01))
-    tx = ALGORITHMS[name](optimizer)
-    for _ in range(2):
-        jax.eval_shape(tx.init, params)
-        (message,) = caplog.messages
-        assert "undo every exchange: pass dj.follow_exchanges" in message
-    jax.eval_shape(ALGORITHMS[name](dj.follow_exchanges(optimizer)).init, params)
-    jax.eval_shape(dj.all_reduce_sgd(optimizer).init, params)
-    assert len(caplog.messages) == 1
+def test_master_weights_change_no_step_in_float32(name):
+    make, adamw = ALGORITHMS[name], optax.adamw(0.01)
+    found, expected = trained(make(with_master_weights(adamw))), trained(make(adamw))
+    chex.assert_trees_all_close(found, expected, atol=2e-4)
 
 
-@pytest.mark.slow
-def test_with_the_remedy_workers_stay_together_after_an_exchange():
-    def distance(optimizer):
-        tx = ALGORITHMS["send_less"](optimizer)
+WRAPPERS = {
+    "guarded": lambda tx: optax.apply_if_finite(tx, 3),
+    "flattened": optax.flatten,
+    "masked": lambda tx: optax.partition(
+        {"a": tx, "b": optax.sgd(0.1)}, {k: k for k in "ab"}
+    ),
+    "following": dj.follow_exchanges,
+}
 
-        def worker(grads):
-            def one(carry, _):
-                return step(tx, *carry, grads), None
 
-            start = jnp.zeros(16)
-            return jax.lax.scan(one, (start, tx.init(start)), length=21)[0][0]
+@pytest.mark.parametrize("name", WRAPPERS)
+def test_master_weights_are_found_inside_a_wrapper(name):
+    # Its other copy of the parameters must stay where it is.
+    free, make = optax.contrib.schedule_free_sgd(0.05), ALGORITHMS["local_sgd"]
+    found = trained(make(WRAPPERS[name](with_master_weights(free))))
+    chex.assert_trees_all_close(found, trained(make(WRAPPERS[name](free))), atol=1e-5)
 
-        grads = jnp.array([[1.0] * 16, [-1.0] * 16])
-        models = jax.jit(jax.vmap(worker, axis_name="workers"))(grads)
-        return float(jnp.ptp(models))
 
-    # One step, with the gradients halved, has followed the last exchange.
-    assert distance(dj.follow_exchanges(MASTER)) == pytest.approx(0.01, rel=0.01)
-    assert distance(MASTER) == pytest.approx(0.21, rel=0.01)
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+def test_master_weights_keep_their_further_digits_through_exchanges(dtype):
+    optimizer = with_master_weights(optax.sgd(1e-4))
+    found, expected = (
+        trained(dj.local_sgd(x, period=200), dtype, steps=2000)["a"]
+        for x in (optimizer, dj.follow_exchanges(optimizer))
+    )
+    np.testing.assert_allclose(found, expected, atol=float(jnp.finfo(dtype).eps))
+    np.testing.assert_allclose(found, 1.5 - 0.5 * (1 - 1e-4) ** 2000, atol=0.02)
+
+
+def test_rounded_steps_do_not_hold_master_weights_at_a_tie():
+    rounding = optax.stateless(lambda steps, _: optax.tree.cast(steps, "bfloat16"))
+    optimizer = optax.chain(with_master_weights(optax.sgd(1.0)), rounding)
+    tx = dj.local_sgd(optimizer, period=10**6)
+
+    def worker(_):
+        def one(carry, _):
+            return step(tx, *carry, jnp.full(1, -(2.0**-19), "bfloat16")), None
+
+        start = jnp.ones(1, "bfloat16")
+        return jax.lax.scan(one, (start, tx.init(start)), length=2**13)[0][0]
+
+    found = jax.vmap(worker, axis_name="workers")(jnp.zeros(2))
+    np.testing.assert_array_equal(found.astype("float32"), 1 + 2**-6)
+
+
+def test_a_model_that_is_no_plain_copy_is_refused_and_the_remedy_works():
+    def update(grads, doubled, params):
+        doubled = optax.tree.add_scale(doubled, -0.02, grads)
+        return optax.tree.sub(optax.tree.scale(0.5, doubled), params), doubled
+
+    optimizer = optax.GradientTransformation(lambda x: optax.tree.scale(2, x), update)
+    make = ALGORITHMS["local_sgd"]
+    with pytest.raises(ValueError, match=r"pass dj\.follow_exchanges"):
+        trained(make(optimizer))
+    found = trained(make(dj.follow_exchanges(optimizer)))
+    chex.assert_trees_all_close(found, trained(make(0.01)), atol=1e-5)
+
+
+def test_an_optimizer_may_overwrite_parameters_with_their_gradients():
+    """As the scales of fp8 layers need it."""
+    kinds = {"a": optax.stateless(optax.tree.sub), "b": optax.adam(0.1)}
+    tx = ALGORITHMS["local_sgd"](optax.partition(kinds, {k: k for k in "ab"}))
+    np.testing.assert_array_equal(trained(tx, steps=1)["a"][:, 0], [5, 1, -1, -7])
 
 
 PRUNING = optax.stateless(lambda steps, params: jnp.where(steps > 0, steps, -params))
@@ -127,22 +179,27 @@ UNDOES = {
 
 @pytest.mark.quick
 @pytest.mark.parametrize("name", UNDOES)
-def test_the_warning_agrees_with_a_trial(name, caplog):
+def test_a_trial_finds_steps_that_undo_exchanges(name):
     optimizer, undoes = UNDOES[name]
     params = jnp.ones((8, 4))
-    ALGORITHMS["local_sgd"](optimizer).init(params)
-    assert len(caplog.messages) == undoes
     refusal = pytest.raises(AssertionError, match=r"pass dj\.follow_exchanges")
     with refusal if undoes else contextlib.nullcontext():
         dj.testing.check_optimizer(optimizer, params)
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_no_optimizer_of_optax_is_taken_for_master_weights(name, caplog):
-    """Several cannot even be traced without further arguments."""
-    optimizer, params = OPTIMIZERS[name](), initial_params(name)
-    warn_of_master_weights(optimizer, optimizer.init(params), params)
-    assert not caplog.messages
+def test_no_optimizer_of_optax_is_taken_for_master_weights(name):
+    bare, params = (
+        optax.with_extra_args_support(OPTIMIZERS[name]()),
+        initial_params(name),
+    )
+
+    def program(tx):
+        return jax.make_jaxpr(lambda x: take_step(name, tx, x, bare.init(x), 0.5))(
+            params
+        )
+
+    assert len(program(with_following_masters(bare)).eqns) == len(program(bare).eqns)
 
 
 def test_an_optimizer_that_accumulates_follows_a_move():

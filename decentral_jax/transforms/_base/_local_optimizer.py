@@ -24,7 +24,7 @@ from decentral_jax._jaxpr_analysis.jaxprs import opened
 from decentral_jax.mixing import average
 from decentral_jax.topology import Topology, TopologySchedule
 from decentral_jax.transforms._base._guards import WAS_FINITE, as_guard_sees
-from decentral_jax.transforms._base._master_weights import warn_of_master_weights
+from decentral_jax.transforms._base._master_weights import with_following_masters
 from decentral_jax.transforms._base._stacks import Elementwise
 from decentral_jax.transforms._base._whole_model import on_whole_model
 
@@ -73,17 +73,12 @@ def local_optimizer(
     """
     inner = optax.with_extra_args_support(_as_optimizer(optimizer, calls_per_step))
     if not isinstance(inner, Elementwise):
-        inner = on_whole_model(inner)
-    needs_check = not alone
+        inner = on_whole_model(inner if alone else with_following_masters(inner))
 
     def init_fn(params):
-        nonlocal needs_check
         check_arrays("params", params)
         state = inner.init(params)
         check_base(state, alone=alone)
-        if needs_check and jax.tree.leaves(params):
-            needs_check = False
-            warn_of_master_weights(inner, state, params)
         return state
 
     def update_fn(updates, state, params=None, **extra_args: Any) -> Any:

@@ -34,7 +34,8 @@ def follow_exchanges(
 
     That moves whatever the optimizer's `init` copies from the parameters, and nothing
     else. It also holds for the first step, so a job may join a run late with a state
-    that it has created from its own parameters. See :doc:`/reference/optimizers`.
+    that it has created from its own parameters. Algorithms such as `dj.send_less` move
+    plain master weights by themselves; sites do not. See :doc:`/reference/optimizers`.
 
     Args:
       optimizer: The optimizer of one worker or site. Pass the result to an algorithm
