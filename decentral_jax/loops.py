@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.tree_util import KeyPath, keystr
 
-from decentral_jax._collectives.model_axes import named_model_axes
+from decentral_jax._collectives.model_axes import model_axes
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.states import is_optimizer_state
 from decentral_jax._core.varying import (
@@ -122,14 +122,11 @@ def _like_parameters(carry: Carry, has_parts: bool) -> Carry:
     """
     params = [(p, x) for p, x in jax.tree.leaves_with_path(carry) if varying_axes(x)]
     all_axes = varying_axes(carry)
-    if (model := named_model_axes()) is None:
-        of_workers = all_axes.intersection(*(varying_axes(x) for _, x in params))
-    else:
-        of_workers = all_axes - model
+    of_workers = all_axes - model_axes([x for _, x in params if _is_weight(x)])
 
     def marked(path, x):
         kind = jax.typeof(x)
-        if not (kind.ndim and jnp.issubdtype(kind.dtype, jnp.inexact)):
+        if not _is_weight(x):
             return varying_along(x, of_workers)
         fitting = [(p, y) for p, y in params if y.shape == kind.shape[-y.ndim :]]
         if not fitting:
@@ -138,6 +135,12 @@ def _like_parameters(carry: Carry, has_parts: bool) -> Carry:
         return varying_along(x, of_workers | varying_axes(param))
 
     return jax.tree.map_with_path(marked, carry)
+
+
+def _is_weight(x: Any) -> bool:
+    """Returns whether an array may be, or belong to, a part of a parameter."""
+    kind = jax.typeof(x)
+    return bool(kind.ndim) and jnp.issubdtype(kind.dtype, jnp.inexact)
 
 
 def _equal_keys(first: KeyPath, second: KeyPath) -> list[bool]:

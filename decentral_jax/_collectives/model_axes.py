@@ -28,7 +28,8 @@ def mesh_axes(
     Use it inside the map, as a decorator below `jax.shard_map` or in a `with`
     statement. This library's norms, agreements, checks for NaN, and orders of examples
     then span the `model` axes, and no others. Those of optax do not, so clip with
-    `dj.clip_by_global_norm`. See :doc:`/compose`.
+    `dj.clip_by_global_norm`. Without this function, no axis splits a model. See
+    :doc:`/compose`.
 
     Args:
       model: The axes whose devices hold parts of one worker's model.
@@ -100,18 +101,25 @@ def model_axes(
 ) -> Axes:
     """Returns the model axes that split any leaf of a worker's tree.
 
-    Outside `mesh_axes`, released programs rely on a guess, for which the other
-    arguments are. It takes the axes along which some leaves vary, but not all, and
-    those along which the leaves vary, but not `shared`, an array of the state. An axis
-    splits no model if it holds workers.
+    Outside `mesh_axes`, there are none. It raises there if the types suggest one: if an
+    axis other than the `worker_axes` splits only some leaves, or if it splits the
+    leaves, but not `shared`, an array that all devices of a model must compute alike.
     """
     if (named := named_model_axes()) is not None:
         return named & varying_axes(tree)
     kinds = [kind for kind in map(varying_axes, jax.tree.leaves(tree)) if kind]
-    axes = frozenset().union(*(kind ^ kinds[0] for kind in kinds))
+    doubtful = frozenset().union(*(kind ^ kinds[0] for kind in kinds))
     if shared is not None:
-        axes |= varying_axes(tree) - varying_axes(shared)
-    return axes - set(worker_axes)
+        doubtful |= varying_axes(tree) - varying_axes(shared)
+    if names := tuple(sorted(doubtful - set(worker_axes))):
+        axes = names[0] if len(names) == 1 else names
+        raise ValueError(
+            f"some of a worker's arrays differ along the mesh axis {axes!r}, and "
+            "others do not. Say what it holds, below your jax.shard_map, with "
+            f"@dj.mesh_axes(model={axes!r}) for parts of one model, or "
+            f"@dj.mesh_axes(runs={axes!r}) for separate runs or workers."
+        )
+    return frozenset()
 
 
 def counted_once(tree: PyTree, axes: Axes) -> PyTree:

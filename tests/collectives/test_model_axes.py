@@ -24,6 +24,9 @@ def on_mesh(fn, specs, arrays=GRADIENTS, out_specs=None):
     return jax.jit(mapped)(*arrays)
 
 
+one_model = dj.mesh_axes(model="model")
+
+
 def unsplit(fn, arrays=GRADIENTS):
     return jax.jit(jax.vmap(fn, axis_name="workers"))([*arrays])
 
@@ -48,7 +51,49 @@ def next_order(tx, mark=lambda state: state):
 )
 def test_the_devices_of_a_worker_find_the_order_of_the_whole_model(tx, second):
     run = next_order(tx)
-    np.testing.assert_array_equal(on_mesh(run, (SPLIT, second)), unsplit(run))
+    np.testing.assert_array_equal(
+        on_mesh(one_model(run), (SPLIT, second)), unsplit(run)
+    )
+
+
+def first_update(tx):
+    return lambda x: tx.update(x, tx.init(x), x)[0]
+
+
+@pytest.mark.parametrize(
+    ("fn", "second"),
+    [
+        (next_order(dj.d_grab(8, 4)), SPLIT),
+        (dj.consensus_distance, P("workers")),
+        (first_update(dj.zero_nonfinite_updates()), P("workers")),
+        (first_update(dj.send_less(0.1, ratio=30, num_steps=100)), P("workers")),
+    ],
+)
+def test_types_that_leave_a_doubt_are_refused(fn, second, standard_promotion):
+    with pytest.raises(ValueError, match=r"dj\.mesh_axes\(model='model'\)"):
+        on_mesh(fn, (SPLIT, second))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"outer": "adaptive"}, {"outer": "flat"}, {"streaming": True}],
+    ids=str,
+)
+def test_an_axis_without_a_name_couples_nothing(options, standard_promotion):
+    tx = dj.send_less(0.1, ratio=30, num_steps=100, **options)
+
+    def train(targets):
+        def step(carry, _):
+            params, state = carry
+            updates, state = tx.update(params - targets[0], state, params)
+            return (params + updates, state), None
+
+        params = 0 * targets[0]
+        return dj.scan(step, (params, tx.init(params)), length=60)[0][0]
+
+    other = GRADIENTS * np.float32([1, 1, 1, -100, 0, 7])
+    first, second = (on_mesh(train, SPLIT, x, SPLIT) for x in (GRADIENTS, other))
+    np.testing.assert_array_equal(first[..., :3], second[..., :3])
 
 
 def test_groups_with_states_of_their_own_stay_independent():
@@ -60,7 +105,7 @@ def test_groups_with_states_of_their_own_stay_independent():
 
 
 def test_the_consensus_distance_is_that_of_the_whole_model():
-    found = on_mesh(dj.consensus_distance, (SPLIT, P("workers")))
+    found = on_mesh(one_model(dj.consensus_distance), (SPLIT, P("workers")))
     np.testing.assert_allclose(found, unsplit(dj.consensus_distance), rtol=1e-6)
 
 
@@ -69,7 +114,7 @@ def test_all_devices_of_a_worker_refuse_a_gradient_together():
     arrays = np.ones_like(GRADIENTS)
     arrays[0, 1, 0, 0] = np.nan
     specs = SPLIT, P("workers")
-    found = on_mesh(lambda x: tx.update(x, tx.init(x))[0][1], specs, arrays)
+    found = on_mesh(one_model(lambda x: tx.update(x, tx.init(x))[0][1]), specs, arrays)
     np.testing.assert_array_equal(np.asarray(found)[:, 0, 0], [1, 0, 1, 1])
 
 
@@ -79,6 +124,7 @@ def test_a_model_axis_may_have_the_usual_name_of_the_workers():
     specs = {"in_specs": (P("data", "workers"), P("data")), "out_specs": P("data")}
 
     @jax.shard_map(mesh=mesh_of({"data": 2, "workers": 2}), **specs)
+    @dj.mesh_axes(model="workers")
     def refused(*grads):
         return tx.update(grads, tx.init(grads))[0][1]
 
@@ -105,13 +151,10 @@ def test_a_shared_leaf_does_not_join_the_workers_of_any_axis(make, standard_prom
         params = jax.numpy.nan_to_num(own), shared
         return tx.update((own, 0 * shared), tx.init(params), params)[0][0]
 
-    found, wanted = (
-        jax.jit(mapped(step))(own, np.ones(2, "float32"))
-        for step in (update, dj.mesh_axes(model="model")(update))
-    )
-    np.testing.assert_array_equal(found, wanted)
+    step = jax.jit(mapped(one_model(update)))
+    found = step(own, np.ones(2, "float32"))
     # Worker 2 is no neighbor of the one with NaN.
-    without_nan = jax.jit(mapped(update))(np.nan_to_num(own), np.ones(2, "float32"))
+    without_nan = step(np.nan_to_num(own), np.ones(2, "float32"))
     assert np.any(without_nan[2])
     np.testing.assert_array_equal(found[2], without_nan[2])
 
@@ -150,7 +193,7 @@ def test_devices_that_share_all_parameters_share_their_order_unless_they_are_run
         params = [np.zeros(x.shape[1:], "float32") for x in grads]
         return tx.update(grads, tx.init(params), params)[1].order
 
-    np.testing.assert_array_equal(on_mesh(run, SPLIT), unsplit(run))
+    np.testing.assert_array_equal(on_mesh(one_model(run), SPLIT), unsplit(run))
     runs = dj.mesh_axes(runs="model")(run)
     found = on_mesh(runs, SPLIT, out_specs=P("workers", "model"))
     alone = [unsplit(run, x) for x in np.split(GRADIENTS, 2, -1)]
@@ -158,7 +201,6 @@ def test_devices_that_share_all_parameters_share_their_order_unless_they_are_run
 
 
 def test_a_leaf_that_workers_share_does_not_make_them_one_model():
-    """Without the name, these types are those of a model axis called "workers"."""
     tx = dj.zero_nonfinite_updates()
     arrays = np.ones_like(GRADIENTS)
     arrays[0, 1] = np.nan

@@ -21,7 +21,7 @@ def joining_leaves(update_fn: Callable[..., Any], axis_name: AxisName) -> Callab
     @functools.wraps(update_fn)
     def update(updates, state, params, **extra_args):
         axis = WorkerAxis.bind(axis_name)
-        axes = axis.model_axes(params, state.measured.agreement)
+        axes = axis.model_axes(params)
         if not axes:
             return update_fn(updates, state, params, **extra_args)
         names = [x for x in MODELS if jax.tree.leaves(getattr(state, x, ()))]

@@ -200,7 +200,8 @@ def _check_in_own_map(update: Callable[..., Any], args: tuple[PyTree, ...]) -> N
 
     The types of a user's `shard_map` do not tell which dimensions are split.
     """
-    if not (named := named_model_axes()) or not (axes := named & varying_axes(args[0])):
+    axes = (named_model_axes() or frozenset()) & varying_axes(args[0])
+    if not axes:
         return
     are_split = [bool(axes & varying_axes(x)) for x in jax.tree.leaves(args)]
     with summing_over(axes):
