@@ -66,8 +66,8 @@ def sharded(
 
     The optimizer that you pass to an algorithm takes the steps of the unsplit model,
     also if it is LAMB, Adafactor, or Muon, or if it clips. For a norm, the devices sum
-    one number. For a matrix product, each gathers the array. Most compressors and
-    `dj.clipped_gossip` treat each shard separately; see :doc:`/reference/optimizers`.
+    one number. For a matrix product, each gathers the array. Most compressors
+    treat each shard separately; see :doc:`/reference/optimizers`.
 
     Raises:
       ValueError: If the mesh has no axes within a worker, if `specs` names any other
