@@ -4,6 +4,7 @@ import concurrent.futures
 import functools
 import os
 import re
+from pathlib import Path
 from typing import Any
 
 import jax
@@ -31,7 +32,7 @@ def for_every_step(mesh: Mesh, has_inner_axes: bool) -> dict[str, Any]:
     """Returns the options that let many messages travel at once, in a fixed order."""
     if mesh.devices.flat[0].platform != "gpu":
         return known(MANY_MESSAGES, mesh)
-    flags = os.environ.get("XLA_FLAGS", "")
+    flags = _users_flags()
     # An option replaces the flag of its name, so it repeats the passes that the user
     # has disabled there, or through JAX.
     passes = re.findall(rf"--{DISABLED_PASSES}=[\"']?([^\s\"']+)", flags)
@@ -44,6 +45,15 @@ def for_every_step(mesh: Mesh, has_inner_axes: bool) -> dict[str, Any]:
         return one_stream
     many = known(MANY_MESSAGES, mesh)
     return {name: x for name, x in many.items() if name not in flags} | one_stream
+
+
+def _users_flags() -> str:
+    """Returns the flags in `XLA_FLAGS`, or in the file that it names."""
+    text = os.environ.get("XLA_FLAGS", "")
+    # This is XLA's own rule. It has read the file already, or ended the process.
+    if text.strip() and not text.lstrip().startswith("-"):
+        return Path(text).read_text("utf-8", errors="replace")
+    return text
 
 
 def known(by_platform: dict[str, dict[str, Any]], mesh: Mesh) -> dict[str, Any]:

@@ -3,9 +3,11 @@
 import ctypes.util
 import dataclasses
 import sys
+import types
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import pytest
 
 import decentral_jax as dj
@@ -13,6 +15,7 @@ from decentral_jax import launch
 from decentral_jax._jaxpr_analysis.jaxprs import inner_programs, opened
 from decentral_jax.engine._actors import _sharing_gpus
 from decentral_jax.processes import _environment, _gpus
+from decentral_jax.workers import _compiler_options
 from decentral_jax.workers._placement import arrange
 from tests.support.layouts import nested_vmap
 from tests.support.registry import ALGORITHMS
@@ -126,3 +129,17 @@ def test_under_wsl_the_driver_counts_the_gpus(gpus, tmp_path, monkeypatch):
     (tmp_path / "driver").write_text("#!/bin/sh\necho GPU 0: RTX\necho GPU 1: RTX\n")
     (tmp_path / "driver").chmod(0o755)
     assert _gpus.visible() == ["0", "1"]
+
+
+@pytest.mark.parametrize("is_in_file", [False, True])
+def test_a_steps_options_keep_the_users_flags(is_in_file, tmp_path, monkeypatch):
+    """`XLA_FLAGS` holds the flags, or the name of a file with them."""
+    flags = f"--xla_disable_hlo_passes=one,two\n--{_compiler_options.EARLY_START}=false"
+    (tmp_path / "flags").write_text(flags)
+    monkeypatch.setenv("XLA_FLAGS", str(tmp_path / "flags") if is_in_file else flags)
+    monkeypatch.setattr(_compiler_options, "_accepts", lambda *_: True)
+    devices = np.array([types.SimpleNamespace(platform="gpu")])
+    mesh = types.SimpleNamespace(devices=devices, local_devices=[])
+    options = _compiler_options.for_every_step(mesh, has_inner_axes=False)
+    assert options["xla_disable_hlo_passes"].startswith("one,two,")
+    assert _compiler_options.EARLY_START not in options
