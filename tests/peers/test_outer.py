@@ -174,7 +174,7 @@ def test_small_steps_of_models_in_half_precision_add_up():
 @pytest.mark.parametrize(
     ("topology", "compressor"),
     [
-        (COMPLETE, dj.compression.sign()),
+        (COMPLETE.lazy(0.5), dj.compression.sign()),
         (RING.lazy(0.2), dj.compression.top_k(k=5)),
     ],
     ids=["sign", "top_k"],

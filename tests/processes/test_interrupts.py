@@ -27,7 +27,7 @@ from decentral_jax.checkpoints import Checkpoints
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGALRM, lambda *_: signal.raise_signal(signal.SIGINT))
 workers = dj.Workers(2, devices=jax.devices()[:1])
-tx = dj.local_sgd(optax.adam(0.01), period=3)
+tx = dj.local_sgd(optax.sgd(0.01, momentum=0.9), period=3)
 data = np.random.default_rng(0).normal(size=(26, 4)).astype(np.float32)
 
 def train_step(state, batch):
