@@ -11,7 +11,7 @@ import pytest
 
 from decentral_jax.processes import _interrupts
 from decentral_jax.processes._interrupts import uninterrupted
-from tests.support.launched import python_command
+from tests.support.launched import python_command, run_processes
 from tests.support.pages import marked
 from tests.support.waiting import LONGEST_WAIT
 
@@ -58,7 +58,7 @@ with Checkpoints(sys.argv[1], workers) as checkpoints:
 {recipe}
         checkpoints.wait()
         found = checkpoints.restore(new_state())
-        state, batches = found.params, new_batches()
+        state, batches = found.state, new_batches()
         batches.set_state(found.data)
         # One step more, which needs the right position in the data.
         state = compiled(state, next(batches))
@@ -99,6 +99,20 @@ def test_a_program_that_ends_before_it_is_raised_ends_as_interrupted(tmp_path):
     done = run(ENDS, tmp_path / "file")
     assert (done.returncode, done.stderr) == (-signal.SIGINT, "KeyboardInterrupt\n")
     assert (tmp_path / "file").read_text() == "flushed at the exit"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("repository_on_path")
+def test_a_job_that_ends_before_it_is_raised_ends_as_interrupted():
+    program = """
+import signal
+import decentral_jax as dj
+signal.signal(signal.SIGINT, signal.default_int_handler)
+dj.initialize()
+signal.raise_signal(signal.SIGINT)
+"""
+    codes, outputs = run_processes(program, timeout=60.0)
+    assert codes == [-signal.SIGINT] * 2, outputs
 
 
 @pytest.fixture
