@@ -6,7 +6,6 @@ runs both forms, too. All four must arrive at the same loss.
 """
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import jax
@@ -89,7 +88,7 @@ def _runs() -> dict[str, Callable[[], jax.Array]]:
         return lambda step: framework.jit(framework.vmap(step, axis_name="workers"))
 
     return {
-        "objects": on_objects(local_sgd, partial(workers.spmd, in_place=True)),
+        "objects": on_objects(local_sgd, workers.spmd),
         "objects, by hand": on_objects(_local_adam(), by_hand(nnx)),
         "arrays": on_arrays(local_sgd, workers.spmd),
         "arrays, by hand": on_arrays(_local_adam(), by_hand(jax)),

@@ -35,7 +35,7 @@ def nnx_step(dj: ModuleType, layers: int) -> Callable[[], Any]:
         optimizer.update(model, grads)
         return loss
 
-    step = workers.spmd(train_step, in_place=True)
+    step = workers.spmd(train_step)
     batch = workers.shard(np.ones((WORKERS, 2, 2), np.float32))
     return lambda: step(*objects, batch)
 

@@ -50,8 +50,8 @@ def compare(
         `model, optimizer` of nnx, or with `params, opt_state`.
       step: Your training step for one worker, which takes these arguments and a batch.
         It must not average gradients. With an `nnx.Optimizer`, it changes its arguments
-        in place, and each worker gets its own streams of random numbers. Otherwise, it
-        returns their new values, and after them anything else.
+        in place. Otherwise, it returns their new values, and after them anything else.
+        Each worker gets its own PRNG keys, as from `Workers.replicate`.
       batches: A list of batches, or a function from a seed to an iterable of them,
         which must be the same for the same seed. A batch is a pytree of arrays
         `[examples, ...]`, of which each of n workers gets a consecutive part. One

@@ -120,9 +120,13 @@ class Changes:
     def beside(self, results: Any) -> Any:
         """Returns the results, in an `InPlace` if the caller needs any object.
 
-        Objects of the arguments that the function returns will be the caller's own.
+        Objects of the arguments that the function returns will be the caller's own. But
+        a function without changes returns copies of loose variables, as under
+        `jax.jit`: an optimizer's `init` may put the parameters into its state.
         """
         changed = set(filter(self._has_changed, range(len(self.objects))))
+        if self.objects and not changed:
+            [results] = map_children(_copy_if_variable, [results])
         values, others, shared = {}, {}, {}
         for number in sorted(changed | self._donated_to_keep(changed, results)):
             x = self.objects[number]
@@ -177,6 +181,10 @@ class Changes:
             for number in numbers
             if self._before[number][0]
         }
+
+
+def _copy_if_variable(x: Any) -> Any:
+    return jax.tree.map(lambda leaf: leaf, x) if is_variable(x) else x
 
 
 def _holds(structure: Any, part: Any) -> bool:

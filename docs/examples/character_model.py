@@ -149,7 +149,7 @@ def main() -> float:
     text, test_windows, characters = load_text()
     workers = dj.Workers(NUM_WORKERS)  # on the available devices
     model, optimizer, ema = create(workers, len(characters))
-    micro_step = workers.spmd(train_step, donate_argnums=(0, 1), in_place=True)
+    micro_step = workers.spmd(train_step, donate_argnums=(0, 1))
     average = workers.spmd(update_ema, donate_argnums=0)
     stream = batches(text)
     for step in range(1, STEPS + 1):

@@ -192,7 +192,7 @@ def train(model: GPT2, windows: np.ndarray, lora: bool) -> GPT2:
     print(f"each worker sends {costs.bytes_per_step * STEPS / 1e6:.3g} MB")
     optimizer = nnx.Optimizer(model, tx, wrt=trained)
     model, optimizer = workers.replicate((model, optimizer))
-    step = workers.spmd(train_step, in_place=True, donate_argnums=(0, 1))
+    step = workers.spmd(train_step, donate_argnums=(0, 1))
     batches = dj.data.Loader(windows, workers, BATCH)
     for i in range(1, STEPS + 1):
         loss = step(model, optimizer, next(batches))

@@ -202,7 +202,7 @@ def main(method="detag", text=None, width=32, rate=0.01, steps=640) -> float:
         )
     else:
         batches = dj.data.Loader(train, workers, BATCH)
-    step = workers.spmd(step, in_place=True)
+    step = workers.spmd(step)
     for _ in range(WORKERS * steps if method == "apam" else steps):
         step(model, optimizer, next(batches))
 

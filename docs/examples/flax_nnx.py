@@ -58,7 +58,7 @@ def main() -> float:
         return loss
 
     print(workers)
-    step = workers.spmd(train_step, donate_argnums=(0, 1), in_place=True)
+    step = workers.spmd(train_step, donate_argnums=(0, 1))
     model, optimizer = workers.replicate((model, optimizer))
     rng = np.random.default_rng(0)
     for i in range(1, STEPS + 1):

@@ -65,7 +65,7 @@ def main() -> float:
         return jnp.mean(model(test_images).argmax(-1) == test_labels), distance
 
     print(f"{workers}, {topology}")
-    step = workers.spmd(train_step, donate_argnums=(0, 1), in_place=True)
+    step = workers.spmd(train_step, donate_argnums=(0, 1))
     model, optimizer = workers.replicate((model, optimizer))
     rng = np.random.default_rng(0)
     for i in range(1, STEPS + 1):

@@ -131,7 +131,7 @@ def main() -> float:
     (images, labels), test = load_digits()
     workers = dj.Workers(NUM_WORKERS)  # on the available devices
     model, optimizer = create(workers, EPOCHS * (images.shape[1] // BATCH))
-    step = workers.spmd(train_step, donate_argnums=(0, 1), in_place=True)
+    step = workers.spmd(train_step, donate_argnums=(0, 1))
     for epoch in range(1, EPOCHS + 1):
         for batch in batches(images, labels, seed=epoch):
             loss = step(model, optimizer, *workers.shard(batch))

@@ -169,9 +169,7 @@ def main() -> float:
     text, test_windows = load_text()
     workers = dj.Workers(NUM_WORKERS, inner={"fsdp": DEVICES})
     (model, opt_state), ema, tx = create(workers)
-    micro_step = workers.spmd(
-        partial(train_step, tx=tx), donate_argnums=(0, 1), in_place=True
-    )
+    micro_step = workers.spmd(partial(train_step, tx=tx), donate_argnums=(0, 1))
     average = workers.spmd(update_ema, donate_argnums=0)
     # The devices of a worker share its batch, too.
     shard = partial(workers.shard, specs=jax.P("fsdp"))

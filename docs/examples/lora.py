@@ -130,9 +130,7 @@ def main() -> float:
     (images, labels), test = split_digits()
     workers = dj.Workers(NUM_WORKERS)
     state, base, tx = create(workers, EPOCHS * (images.shape[1] // BATCH))
-    step = workers.spmd(
-        train_step, donate_argnums=(0, 1), in_place=True, shared_argnames="base"
-    )
+    step = workers.spmd(train_step, donate_argnums=(0, 1), shared_argnames="base")
     evaluate = workers.spmd(test_accuracy, shared_argnames="base")
     test = workers.shard(test)
 

@@ -1,6 +1,5 @@
 """32 workers with ordinary convolutions share the devices, and take turns on them."""
 
-import jax
 import numpy as np
 import optax
 from flax import nnx
@@ -22,11 +21,6 @@ def network(rngs):
         nnx.Dropout(0.1, rngs=rngs),
         nnx.Linear(4 * 4 * 32, 10, rngs=rngs),
     )
-
-
-def own_keys(model):
-    """Lets each worker draw its own dropout."""
-    nnx.reseed(model, default=jax.random.fold_in(jax.random.key(1), dj.worker_index()))
 
 
 def loss_fn(model, batch):
@@ -53,8 +47,7 @@ def main() -> float:
     tx = dj.d_psgd(optax.adamw(5e-3), dj.topology.torus(4, 8))
     optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
     model, optimizer = workers.replicate((model, optimizer))
-    workers.spmd(own_keys, in_place=True)(model)
-    step = workers.spmd(train_step, in_place=True)
+    step = workers.spmd(train_step)
     for batch in dj.data.Loader((images, labels), workers, batch_size=8, epochs=30):
         step(model, optimizer, batch)
 

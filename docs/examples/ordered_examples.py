@@ -119,7 +119,7 @@ def main() -> float:
     records, test = load_digits()
     workers = dj.Workers(NUM_WORKERS)
     model, optimizer = create(workers)
-    step = workers.spmd(train_step, donate_argnums=(0, 1), in_place=True)
+    step = workers.spmd(train_step, donate_argnums=(0, 1))
     read_order = workers.spmd(next_order)
     for epoch in range(1, EPOCHS + 1):
         order = workers.gather(read_order(optimizer))

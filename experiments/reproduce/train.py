@@ -53,13 +53,7 @@ def step_of(run: Run, workers: dj.Workers) -> Any:
     step = functools.partial(
         train_step, needs_turns=run.experiment.needs_turns, skips_idle=run.skips_idle
     )
-    return workers.spmd(step, in_place=True, donate_argnums=(0, 1))
-
-
-def own_keys(model: nnx.Module, axes: tuple[str, ...]) -> None:
-    """Lets each worker draw its own dropout."""
-    index, keys = dj.worker_index(axes), nnx.state(model, nnx.RngKey)
-    nnx.update(model, jax.tree.map(lambda key: jax.random.fold_in(key, index), keys))
+    return workers.spmd(step, donate_argnums=(0, 1))
 
 
 def new_model(run: Run, classes: int) -> nnx.Sequential:
@@ -79,9 +73,6 @@ def train(
     model = new_model(run, data.num_classes)
     optimizer = nnx.Optimizer(model, run.method.make(run), wrt=nnx.Param)
     model, optimizer = workers.replicate((model, optimizer))
-    workers.spmd(own_keys, in_place=True, static_argnames="axes")(
-        model, tuple(workers.sizes)
-    )
     step = step_of(run, workers)
     done, curve = 0, []
     with Checkpoints(folder, workers, keep=1) as checkpoints:

@@ -38,7 +38,7 @@ if __name__ == "__main__":
     keys = jax.random.split(jax.random.key(0), LAYERS)
     model = nnx.vmap(lambda key: nnx.Linear(16, 16, rngs=nnx.Rngs(key)))(keys)
     objects = workers.replicate((model, nnx.Optimizer(model, tx, wrt=nnx.Param)))
-    step = workers.spmd(train_step, in_place=True)
+    step = workers.spmd(train_step)
     for _ in range(STEPS):
         step(*objects, workers.shard(np.ones((2, 8, 16), "float32")))
     jax.block_until_ready(objects)

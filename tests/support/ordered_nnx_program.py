@@ -39,7 +39,7 @@ def run(is_split):
     layers = nnx.Linear(4, 6, rngs=rngs), nnx.Linear(6, 2, rngs=rngs)
     model = workers.replicate(nnx.Sequential(*layers), specs=specs)
     optimizer = workers.spmd(lambda x: nnx.Optimizer(x, tx, wrt=nnx.Param))(model)
-    step = workers.spmd(train_step, in_place=True)
+    step = workers.spmd(train_step)
     data = np.random.default_rng(0).normal(size=(96, 4)).astype("float32")
     for batch in dj.data.ordered_batches(data, workers, 8, optimizer, seed=0, epochs=3):
         step(model, optimizer, batch)

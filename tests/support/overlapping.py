@@ -77,7 +77,6 @@ if __name__ == "__main__":
     step = workers.spmd(
         train_step,
         (0, 1),
-        in_place=True,
         shared_argnames="scale",
         static_argnames="power",
     )

@@ -191,3 +191,33 @@ def test_states_outside_of_modules_are_values(workers):
 def test_shard_keeps_ties(workers):
     layer, model = workers.shard(workers.gather(workers.replicate(layer_twice())))
     assert layer is model.layers[0] is model.layers[2]
+
+
+def test_a_function_that_changes_nothing_returns_copies_of_variables(workers):
+    """Some optimizers keep the parameters that `init` receives."""
+    model = workers.replicate(linear())
+    state = workers.spmd(optax.contrib.prodigy().init)(nnx.state(model))
+    model.bias[...] += 1
+    np.testing.assert_array_equal(state.params0["bias"][...], 0)
+
+
+def test_compare_trains_a_shared_layer(workers):
+    def init(tx, seed):
+        _, model, optimizer = start(layer_twice, tx)
+        return model, optimizer
+
+    def step(model, optimizer, x):
+        train_step(model, model, optimizer, x)
+
+    def evaluate(model):
+        return jnp.mean(model(X) ** 2)
+
+    expected = init(optax.sgd(0.5), 0)
+    for _ in range(4):
+        nnx.jit(step)(*expected, X)
+    methods = {"local": lambda rate: dj.local_sgd(rate, period=1)}
+    settings = {"optimizer": optax.sgd, "methods": methods, "rates": [0.5], "seeds": 1}
+    result = dj.compare(init, step, [X] * 4, evaluate, workers=workers, **settings)
+    for run in result.runs[1:]:
+        assert run.loss == pytest.approx(float(evaluate(expected[0])), rel=1e-4)
+        assert sum(run.bytes_by_axis.values()) == 2 * 3 / 4 * 48
