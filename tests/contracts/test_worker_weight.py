@@ -84,6 +84,22 @@ def test_equal_weights_change_nothing(name):
     np.testing.assert_allclose(weighted, plain, atol=1e-5)
 
 
+@pytest.mark.parametrize("name", [x for x in ENTRANTS if not ENTRANTS[x].examples])
+def test_unequal_weights_pass_the_checks_of_spmd(name):
+    entrant = ENTRANTS[name]
+    tx, workers = entrant.make(lambda *_: optax.sgd(0.1)), dj.Workers(entrant.shape)
+
+    @workers.spmd
+    def step(params, state, tokens):
+        updates, state = tx.update(params, state, params, worker_weight=tokens)
+        return params + updates, state
+
+    state = workers.replicate((jnp.ones(16), tx.init(jnp.ones(16))))
+    for _ in range(2):
+        state = step(*state, workers.shard(np.arange(8).reshape(workers.shape)))
+    assert np.isfinite(state[0]).all()
+
+
 @pytest.mark.parametrize(
     ("outer", "streaming"),
     [

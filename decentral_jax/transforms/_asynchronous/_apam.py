@@ -224,10 +224,10 @@ class AsynchronousState(NamedTuple):
     # row `j % D`. If no earlier models are needed, this field is `()`.
     recent: optax.Params
     # shape=(), dtype=int32: version of the master's model that this worker needs for
-    # its next gradient, where version j is the model after j ticks. An artificial delay
-    # can prescribe a version that the master has not reached yet. Until the master
-    # reaches it, the worker's parameters stay unchanged. The value -1 means that the
-    # worker is not waiting for a model.
+    # its next gradient, where version j is the model after j ticks of this repetition
+    # of the trace. An artificial delay can prescribe a version that the master has not
+    # reached yet. Until the master reaches it, the worker's parameters stay unchanged.
+    # The value -1 means that the worker is not waiting for a model.
     waits_for: jax.Array
 
     def evaluation_params(self, params: optax.Params) -> optax.Params:
@@ -336,13 +336,14 @@ def asynchronous(
         master = optax.apply_updates(state.master, step)
         # The iterate that this worker receives, and whether the master has reached it.
         waits_for = jnp.where(k == 0, jnp.asarray(plan.first)[me], state.waits_for)
-        waits_for = jnp.where(mine, k - tick + jnp.asarray(plan.next)[tick], waits_for)
-        takes = (waits_for >= 0) & (waits_for <= k + 1)
-        recent, given = plan.remember(state.recent, k, state.master, master, waits_for)
+        waits_for = jnp.where(mine, jnp.asarray(plan.next)[tick], waits_for)
+        takes = (waits_for >= 0) & (waits_for <= tick + 1)
+        version = k - tick + waits_for
+        recent, given = plan.remember(state.recent, k, state.master, master, version)
         # A worker without staleness holds x_k: it takes the master's step itself, which
         # avoids the rounding of x_{k+1} - x_k. In half precision, the worker holds only
         # a rounded x_k, in which small steps would vanish one by one.
-        same = takes & mine & (staleness == 0) & (waits_for == k + 1)
+        same = takes & mine & (staleness == 0) & (waits_for == tick + 1)
 
         def change(step, given, old):
             moved = given - wide(old)
