@@ -1,8 +1,6 @@
 """Dtypes and counters that keep numbers accurate, and equal on all workers."""
 
 import functools
-import json
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -17,9 +15,6 @@ PyTree = Any  # a pytree of arrays
 
 # Largest step count that `advance` returns; it fits into int32.
 LARGEST_COUNT = 2**31 - 2
-
-# In a jaxpr, the name of `mark_one_start`, before the names of the axes.
-START_MARKER = "one_start"
 
 
 def widened(dtype: jnp.dtype) -> jnp.dtype:
@@ -94,19 +89,12 @@ def wide_copy(x: jax.typing.ArrayLike) -> jax.Array:
     return jnp.copy(wide(x))
 
 
-def starting_copy(
-    copy: PyTree,
-    params: PyTree,
-    count: jax.typing.ArrayLike,
-    axis_name: str | tuple[str, ...] | None = "workers",
-) -> PyTree:
+def starting_copy(copy: PyTree, params: PyTree, count: jax.typing.ArrayLike) -> PyTree:
     """Returns a state's copy of the parameters, taken again if `count` is 0.
 
     A program may load other weights between `init` and the first step. Entries that
-    still round to the parameters keep their further digits. The copy is the common
-    model of the workers along `axis_name`; with None, each worker has its own.
+    still round to the parameters keep their further digits.
     """
-    mark_one_start(params, axis_name, count)
     is_first = jnp.asarray(count) == 0
 
     def take(z, p):
@@ -281,39 +269,6 @@ def equal_on_all_workers(x: jax.Array, virtual: tuple[str, ...] = ()) -> jax.Arr
 def value_equal_on_all_workers(x: jax.Array) -> jax.Array:
     """Marks, in the same way, a loss that an optimizer reads."""
     return barrier(x)
-
-
-def mark_one_start(
-    params: PyTree,
-    axis_name: str | tuple[str, ...] | None,
-    count: jax.typing.ArrayLike = 0,
-) -> None:
-    """Marks parameters that must be equal along `axis_name` while `count` is 0.
-
-    An algorithm that averages only gradients or changes never removes a difference.
-    `Workers.spmd` finds the mark in the jaxpr, and compares the parameters before its
-    first call. The mark compiles to nothing.
-    """
-    traced = [x for x in jax.tree.leaves(params) if isinstance(x, Tracer)]
-    if traced and axis_name is not None:
-        axes = axis_name if isinstance(axis_name, tuple) else (axis_name,)
-        _start_marker(axes)(count, *traced)
-
-
-@functools.cache
-def _start_marker(axes: tuple[str, ...]) -> Callable[..., None]:
-    def marker(*arrays: jax.Array) -> None:
-        pass
-
-    marker.__name__ = START_MARKER + json.dumps(axes)
-    return jax.jit(marker)
-
-
-def axes_of_start_marker(name: object) -> tuple[str, ...] | None:
-    """Returns the axes in the name of a mark of `mark_one_start`; None for others."""
-    if isinstance(name, str) and name.startswith(f"{START_MARKER}["):
-        return tuple(json.loads(name.removeprefix(START_MARKER)))
-    return None
 
 
 def undoes(before: np.ndarray, moved: np.ndarray, after: np.ndarray) -> np.ndarray:

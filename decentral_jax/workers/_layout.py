@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 from jax.core import Tracer
+from jax.ref import AbstractRef
 from jax.sharding import (
     AxisType,
     Mesh,
@@ -331,7 +332,7 @@ class Layout:
 
 
 def _is_ref(x: Any) -> bool:
-    return isinstance(jax.typeof(x), jax.ref.AbstractRef)
+    return isinstance(jax.typeof(x), AbstractRef)
 
 
 def with_auto_axes(mesh: Mesh) -> Mesh:

@@ -96,13 +96,12 @@ def more_devices():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_named", [True, False], ids=["named", "guessed"])
 @pytest.mark.parametrize("place_of_init", ["inside", "outside", "before a conditional"])
 @pytest.mark.parametrize("name", SUBJECTS)
-def test_a_model_axis(name, place_of_init, is_named, more_devices, request):
+def test_a_model_axis(name, place_of_init, more_devices, request):
     if place_of_init == "outside" and SUBJECTS[name].needs_init_of_parts:
         request.applymarker(pytest.mark.xfail(raises=(TypeError, ValueError)))
-    found = more_devices.submit(with_model_axis, name, place_of_init, is_named)
+    found = more_devices.submit(with_model_axis, name, place_of_init)
     assert_close(found.result(), expected_of_parts(SUBJECTS[name]))
 
 

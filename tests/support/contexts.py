@@ -95,7 +95,7 @@ def use_more_devices():
     warnings.simplefilter("error")
 
 
-def with_model_axis(name, place_of_init, is_named):
+def with_model_axis(name, place_of_init):
     """Trains with three devices per worker, and returns the last models."""
     subject = SUBJECTS[name]
     tx = subject.make(schedule)
@@ -109,8 +109,7 @@ def with_model_axis(name, place_of_init, is_named):
         scan = conditional_scan if place_of_init == "before a conditional" else dj.scan
         return from_start(tx, scan)(*args)
 
-    if is_named:
-        run = dj.mesh_axes(model="model")(run)
+    run = dj.mesh_axes(model="model")(run)
     sizes = named(subject.shape)
     specs = split_columns(args, [*sizes])
     mapped = jax.shard_map(

@@ -151,6 +151,39 @@ def test_metrics_stay_if_their_results_are_returned(workers):
     np.testing.assert_array_equal(metric.count[...], 0)
 
 
+def apply(layer, x):
+    return layer(x)
+
+
+def in_a_loop(layer, x):
+    loop = nnx.scan(apply, in_axes=(None, nnx.Carry), out_axes=nnx.Carry, length=1)
+    return loop(layer, x)
+
+
+def over_layers(layers, x):
+    return nnx.scan(apply, in_axes=(0, nnx.Carry), out_axes=nnx.Carry)(layers, x)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        nnx.jit(apply),
+        nnx.remat(apply),
+        nnx.vmap(apply, in_axes=(None, 0)),
+        in_a_loop,
+        over_layers,
+    ],
+    ids=["jit", "remat", "vmap", "scan", "stacked"],
+)
+def test_a_shared_model_may_pass_through_transformations_of_nnx(workers, call):
+    base = linear()
+    if call is over_layers:
+        base = jax.tree.map(lambda x: x[None], base)
+    step = workers.spmd(lambda base, x: call(base, x), shared_argnames="base")
+    for _ in range(2):
+        assert_close(step(base, X), linear()(X))
+
+
 def test_only_donated_arguments_come_back_unchanged(workers):
     """A copy of a frozen teacher in each step would double its memory."""
 

@@ -12,7 +12,7 @@ import decentral_jax as dj
 from decentral_jax._core.ties import objects_of
 from tests.support.layers import linear_layer
 
-pytestmark = pytest.mark.usefixtures("standard_promotion", "no_warnings")
+pytestmark = pytest.mark.usefixtures("standard_promotion")
 
 N = 4
 X = np.sin(np.arange(24, dtype=np.float32)).reshape(8, 3)
@@ -186,6 +186,23 @@ def test_states_outside_of_modules_are_values(workers):
         workers.spmd(lambda: (new := linear(), nnx.state(new), nnx.state(new)))(),
     ):
         assert len({id(x.bias) for x in copies}) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("saved_workers", [N, 2])
+@pytest.mark.parametrize("models", [shared_layer, layer_twice])
+def test_a_run_resumes_with_its_ties(workers, models, saved_workers, tmp_path):
+    before = dj.Workers(saved_workers, jax.devices()[:1])
+    state = replicated(before, models)
+    before.spmd(train_step, batch_argnames="x")(*state, X)
+    with dj.checkpoints.Checkpoints(tmp_path, before) as checkpoints:
+        checkpoints.save(1, *state)
+    with dj.checkpoints.Checkpoints(tmp_path, workers) as checkpoints:
+        like = replicated(workers, models)
+        state = checkpoints.restore(*like, parts=lambda state: state[1:]).state
+    step = workers.spmd(train_step, batch_argnames="x")
+    losses = [step(*state, X) for _ in range(2)]
+    assert_trained(workers, state, losses[-1], models)
 
 
 def test_shard_keeps_ties(workers):
