@@ -41,6 +41,9 @@ BOUNDED = {
         "_core/text_files.py": "csv.reader file.read",
         "docs/examples/fine_tuning.py": "json.loads",
     },
+    "XLA has already read the whole file, which the user's environment names": {
+        "workers/_compiler_options.py": "Path(text).read_text",
+    },
     "it parses a name that the library has just written": {
         "_core/numbers.py": "json.loads",
     },
