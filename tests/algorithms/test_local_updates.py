@@ -605,8 +605,9 @@ def test_an_exchange_with_injected_feedback_averages_the_changes(x64):
     static = ("detach", "period", "seed")
     inject = optax.inject_hyperparams(dj.error_feedback, static_args=static)
     exchange = inject(dj.compression.identity(), feedback=0.5)
-    found = run(dj.diloco(0.1, period=3, exchange=exchange))
-    np.testing.assert_allclose(found, run(dj.diloco(0.1, period=3)), atol=1e-12)
+    options = {"period": 3, "outer": optax.sgd(0.7, momentum=0.9, nesterov=True)}
+    found = run(dj.diloco(0.1, exchange=exchange, **options))
+    np.testing.assert_allclose(found, run(dj.diloco(0.1, **options)), atol=1e-12)
 
 
 @pytest.mark.slow

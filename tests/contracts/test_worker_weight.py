@@ -70,6 +70,7 @@ def test_an_algorithm_weighs_or_refuses(name):
         return
     assert np.isfinite(found).all()
     np.testing.assert_array_equal(run(np.where(weights, grads, np.nan), weights), found)
+    np.testing.assert_array_equal(run(np.nan * grads, 0 * weights), 0)
     np.testing.assert_allclose(run(grads, 1024 * weights), found, rtol=1e-4, atol=1e-6)
     assert not np.allclose(run(grads, weights * (5 + grads)), found, rtol=1e-3, atol=0)
 

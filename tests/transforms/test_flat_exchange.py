@@ -34,7 +34,6 @@ def flat(optimizer=None, *, period, num_steps=None):
         pytest.param(ODD, 4, 2, "vmap", None, id="odd shapes"),
         pytest.param(SHAPES, 1, 2, "vmap", None, id="one worker"),
         pytest.param([(6, 8)], 4, 2, "vmap", [1, 0, 5, 2], id="weights", marks=quick),
-        pytest.param([(6, 8)], 4, 2, "vmap", [0, 0, 0, 0], id="no weights"),
     ],
 )
 def test_equals_the_reference(shapes, n, period, layout, weights, x64):
@@ -46,7 +45,7 @@ def test_equals_the_reference(shapes, n, period, layout, weights, x64):
     """
     start, targets = problem(shapes, n, 5 * period)
     start[-8:-4] = 0
-    if weights and any(weights):
+    if weights:
         targets[1] = np.nan
     tx = flat(period=period, num_steps=4 * period)
     found = run(tx, shapes, start, targets, weights, layout=layout)

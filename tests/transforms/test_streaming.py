@@ -57,15 +57,18 @@ def test_equals_the_reference(shapes, n, period, fragments, delay, layout, x64):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("weights", [[1, 0, 5, 2], [0, 0, 0, 0], [0, 0, 3, 0]])
+@pytest.mark.parametrize("weights", [[1, 0, 5, 2], [0, 0, 3, 0]])
 def test_weights_count_and_a_worker_without_weight_may_be_nan(weights, x64):
     start, targets = problem(SHAPES, 4, 9)
-    if any(weights):
-        targets[1] = np.nan
+    targets[1] = np.nan
     found = run(streamed(period=2, fragments=2), SHAPES, start, targets, weights)
     wanted = expected(start, targets, fragments_of(SHAPES, 2), 2, weights=weights)
-    assert np.isfinite(found.params[:, [0, 2, 3]]).all()
-    assert_equal_runs(found, wanted)
+    assert np.isfinite(found.params).all()
+    # Unlike in the reference, a worker without weight takes no step.
+    counted = np.flatnonzero(weights)
+    assert_equal_runs(
+        *(x._replace(params=x.params[:, counted]) for x in (found, wanted))
+    )
 
 
 @pytest.mark.slow
