@@ -211,7 +211,7 @@ KNOWS_PARTS = "knows_parts"
 EXPECTS_WHOLE = "expects_whole"
 
 
-def scope_on_parts(name: str) -> contextlib.AbstractContextManager[None]:
+def scope_on_parts(name: str) -> contextlib.AbstractContextManager[Any]:
     """Gives one of these names to the operations that are traced on parts."""
     return jax.named_scope(name) if splitting_axes() else contextlib.nullcontext()
 

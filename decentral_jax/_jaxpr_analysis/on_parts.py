@@ -88,7 +88,7 @@ def _run_equation(eqn: JaxprEqn, operands: list[_Part]) -> list[_Part]:
     are_scalars = not any(map(jnp.ndim, arrays))
     # A sharding among the parameters would not fit a scalar.
     if name in ELEMENTWISE and are_scalars and not eqn.params.get("sharding"):
-        split = ((),) * len(eqn.outvars[0].aval.shape)
+        split = ((),) * len(_shape(eqn.outvars[0]))
         return [_Part(x, split) for x in run_equation(eqn, arrays)]
     if name == "cond" and not eqn.params.get("branches_platforms"):
         return _cond(eqn, operands)
@@ -100,6 +100,10 @@ def _run_equation(eqn: JaxprEqn, operands: list[_Part]) -> list[_Part]:
     return [
         *map(_as_part, run_equation(eqn, _all_split_as(operands, eqn.invars, whole)))
     ]
+
+
+def _shape(variable: Any) -> tuple[int, ...]:
+    return variable.aval.shape
 
 
 def _is_uniform(part: _Part) -> bool:
@@ -135,7 +139,7 @@ def _all_split_as(
     parts: Sequence[_Part], variables: Sequence[Any], splits: Sequence[Split]
 ) -> list[Any]:
     triples = zip(parts, variables, splits, strict=True)
-    return [_split_as(x, var.aval.shape, split) for x, var, split in triples]
+    return [_split_as(x, _shape(var), split) for x, var, split in triples]
 
 
 def _finest(splits: Sequence[Split]) -> Split:
@@ -151,7 +155,7 @@ def _elementwise(eqn: JaxprEqn, operands: list[_Part]) -> list[_Part]:
 
     # An operand may be a scalar, or have dimensions of size 1.
     def of_operand(var):
-        pairs = zip(var.aval.shape, split, strict=False)
+        pairs = zip(_shape(var), split, strict=False)
         return tuple(names if n > 1 else () for n, names in pairs)
 
     arrays = _all_split_as(operands, eqn.invars, [*map(of_operand, eqn.invars)])
@@ -165,7 +169,7 @@ def _each_by_itself(eqn: JaxprEqn, operands: list[_Part]) -> list[_Part]:
 
 
 def _bitcast(eqn: JaxprEqn, operands: list[_Part]) -> list[_Part] | None:
-    keeps_shape = eqn.invars[0].aval.shape == eqn.outvars[0].aval.shape
+    keeps_shape = _shape(eqn.invars[0]) == _shape(eqn.outvars[0])
     return _each_by_itself(eqn, operands) if keeps_shape else None
 
 
@@ -197,7 +201,7 @@ def _broadcast(eqn: JaxprEqn, operands: list[_Part]) -> list[_Part]:
 def _reshape(eqn: JaxprEqn, operands: list[_Part]) -> list[_Part] | None:
     """Keeps a split if a new dimension begins where the split one did."""
     ((array, split),) = operands
-    old, new = eqn.invars[0].aval.shape, eqn.outvars[0].aval.shape
+    old, new = _shape(eqn.invars[0]), _shape(eqn.outvars[0])
     if eqn.primitive.name == "reshape" and eqn.params["dimensions"] is not None:
         return None
     starts = {math.prod(new[:i]): i for i, n in enumerate(new) if n > 1}

@@ -272,21 +272,18 @@ def test_with_inner_axes_the_agreement_is_that_of_whole_arrays(different_data, d
     jax.tree.map(close, found, LAYOUTS["vmap"](functools.partial(step, tx), N)(grads))
 
 
-@pytest.mark.parametrize("name", ["clipping", "a mean over the workers"])
-def test_with_inner_axes_other_norms_of_several_arrays_stay_refused(name):
+def test_with_inner_axes_a_sum_over_the_workers_completes_no_norm():
     """Only a sum over a worker's devices makes a norm equal on them."""
 
     def divide(grads, params):
         norm = lax.psum(optax.tree.norm(grads), "workers")
         return jax.tree.map(lambda g: g / norm, grads)
 
-    local = (
-        optax.clip_by_global_norm(1) if name == "clipping" else optax.stateless(divide)
-    )
     workers, specs = dj.Workers(N, inner={"fsdp": 2}), P("fsdp")
-    tx = dj.sharded(dj.send_less(local, ratio=30, num_steps=50), specs)
+    tx = dj.send_less(optax.stateless(divide), ratio=30, num_steps=50)
+    tx = dj.sharded(tx, specs)
     step = workers.spmd(lambda x: tx.update(x, tx.init(x), x)[0])
-    with pytest.raises(ValueError, match="one norm of several arrays"):
+    with pytest.raises(ValueError, match="from one device's part"):
         step.eval_shape(workers.replicate([np.ones(4, "f4")] * 2, specs=specs))
 
 

@@ -17,7 +17,7 @@ from tests.support.registry import ALGORITHMS as REGISTRY
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
 # The parts of "rows" are wider than high, unlike the whole.
-SHAPES = {"rows": (12, 8), "both": (4, 6), "stack": (2, 8, 4), "bias": (3,)}
+SHAPES = {"rows": (12, 8), "both": (4, 6), "stack": (2, 8, 4), "bias": (99,)}
 SPECS = {"rows": P(("a", "b")), "both": P("b", "a"), "stack": P(None, "a"), "bias": P()}
 INNER = {"a": 2, "b": 2}
 RING = dj.topology.ring(2)
@@ -110,6 +110,33 @@ def test_it_does_so_wherever_an_algorithm_calls_it(name):
 )
 def test_muon_does_so_in_other_layouts(options):
     assert_steps_of_whole_model(dj.all_reduce_sgd(OPTIMIZERS["muon"]), **options)
+
+
+def test_clipped_gossip_limits_the_whole_difference():
+    tx = optax.chain(SGD, dj.clipped_gossip(RING, radius=0.1))
+    kinds = {k: k in ("rows", "both") for k in SHAPES}  # It needs arrays split alike.
+    assert_steps_of_whole_model(
+        optax.masked(tx, kinds),
+        optax.masked(
+            dj.sharded(
+                tx, {k: SPECS[k] if x else optax.MaskedNode() for k, x in kinds.items()}
+            ),
+            kinds,
+        ),
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["send_less", "detached_sgd"])
+def test_muon_does_so_between_compressed_exchanges(name):
+    """No exchange falls into these steps, so the parts' compression does not show."""
+    make = {
+        "send_less": lambda x: dj.send_less(x, ratio=300, num_steps=1000),
+        "detached_sgd": lambda x: dj.detached_sgd(
+            x, dj.compression.sign(), variant="DEF", period=9
+        ),
+    }[name]
+    assert_steps_of_whole_model(make(OPTIMIZERS["muon"]))
 
 
 def test_our_clipping_may_stand_beside_the_algorithm():

@@ -111,41 +111,31 @@ def _plan(init: Callable[..., Any], params: PyTree, layout: Layout) -> _Plan | N
     if not sizes:
         return None
 
-    def of_state(path, x):
-        owner = _owner(path, arrays)
-        is_like = owner is not None and owner.shape == x.shape
-        return owner if is_like else _Array(x.shape, ((),) * x.ndim)
-
     _, whole = _trace(init, (params,), [*arrays.values()])
-    state = [of_state(*pair) for pair in jax.tree.leaves_with_path(whole)]
+    state, other_sizes = [], []  # 0 for a scalar, and for an array like its parameter
+    for path, x in jax.tree.leaves_with_path(whole):
+        owner = _owner(path, arrays)
+        if owner is not None and owner.shape == x.shape:
+            state.append(owner)
+            other_sizes.append(0)
+        else:
+            state.append(_Array(x.shape, ((),) * x.ndim))
+            other_sizes.append(x.size if x.ndim else 0)
     with running_on_whole_arrays():
         of_parts = jax.eval_shape(lambda x: init(x), params)
     shapes = [x.shape for x in jax.tree.leaves(of_parts)]
     is_entrywise = shapes == [_part(x, layout) for x in state]
-    others = [math.prod(x.shape) for x in state if not any(x.split)]
-    is_large = max(others, default=0) >= max(sizes)
-    if not is_entrywise and (is_large or _has_own_arrays(whole, state, arrays)):
-        return None
+    if not is_entrywise:
+        # A compressor's factors, for example, belong to one device's parts.
+        sized = jax.tree.structure(whole).unflatten(other_sizes)
+        ours = [x for x in jax.tree.leaves(sized, _is_ours) if _is_ours(x)]
+        if any(jax.tree.leaves(ours)) or max(other_sizes, default=0) >= max(sizes):
+            return None
     return _Plan([*arrays.values()], state, is_entrywise)
 
 
-def _has_own_arrays(
-    state: PyTree, arrays: list[_Array], params: dict[KeyPath, _Array]
-) -> bool:
-    """Returns whether a state of this library holds arrays unlike the parameters.
-
-    A compressor's factors, for example, belong to one device's parts.
-    """
-
-    def is_ours(node):
-        return type(node).__module__.startswith("decentral_jax.")
-
-    paths = (path for path, _ in jax.tree.leaves_with_path(state))
-    owners = [_owner(path, params) for path in paths]
-    pairs = zip(arrays, owners, strict=True)
-    are_own = [bool(x.shape) and x != owner for x, owner in pairs]
-    marked = jax.tree.structure(state).unflatten(are_own)
-    return any(jax.tree.leaves([*filter(is_ours, jax.tree.leaves(marked, is_ours))]))
+def _is_ours(node: object) -> bool:
+    return type(node).__module__.startswith("decentral_jax.")
 
 
 def _owner(path: KeyPath, arrays: dict[KeyPath, _Array]) -> _Array | None:
