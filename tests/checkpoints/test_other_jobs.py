@@ -34,6 +34,28 @@ def test_a_second_job_may_restore_but_not_save(tmp_path, monkeypatch):
     assert (names_in(tmp_path), leases_in(tmp_path)) == (["2"], [])
 
 
+SECOND_JOB = """
+import sys, numpy as np, optax, decentral_jax as dj
+dj.engine.run(
+    *(lambda params, batch: params, np.ones(3), lambda worker: iter(int, 1)),
+    *(optax.sgd(0.1), 5), num_workers=1, checkpoints=sys.argv[1], checkpoint_every=1,
+)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("repository_on_path")
+def test_the_engine_of_another_process_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(_lease, "RENEW_EVERY", 0.1)
+    lease = Lease(tmp_path)
+    lease.acquire()
+    command = [sys.executable, "-c", SECOND_JOB, tmp_path]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300)
+    lease.release()
+    assert "RuntimeError: another job is saving" in done.stderr
+    assert list(tmp_path.iterdir()) == []
+
+
 def test_objects_of_one_process_do_not_block_each_other(tmp_path):
     """In a notebook, the object of an earlier cell is still there."""
     first, second = (Checkpoints(tmp_path, WORKERS) for _ in range(2))

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 
 import jax
 import jax.numpy as jnp
@@ -159,6 +160,32 @@ def test_the_previous_checkpoint_stays_until_the_next_is_complete(
         gate.set()
     assert names_in(tmp_path) == ["2"]
     assert restored_step(tmp_path, workers) == 2
+
+
+def test_the_block_completes_a_save_after_ctrl_c_in_wait(tmp_path, monkeypatch):
+    workers, seal, waiting = dj.Workers(2), _files.seal, threading.Event()
+
+    def interrupting(folder):
+        assert waiting.wait(60)
+        time.sleep(0.2)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        time.sleep(0.5)
+        seal(folder)
+
+    def program():
+        with Checkpoints(tmp_path, workers) as checkpoints:
+            checkpoints.save(1, *example_state(workers))
+            waiting.set()
+            checkpoints.wait()
+
+    monkeypatch.setattr(_files, "seal", interrupting)
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            program()
+    finally:
+        signal.signal(signal.SIGINT, handler)
+    assert (tmp_path / "1" / DIGESTS).exists()
 
 
 KILLED_WHILE_HASHING = """
