@@ -17,7 +17,7 @@ from decentral_jax._core.checks import check_int, check_leading_axes, check_step
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.redaction import redacted
 from decentral_jax._core.ties import tied_like
-from decentral_jax.checkpoints._arrays import SavedArrays, are_finite, to_write
+from decentral_jax.checkpoints._arrays import are_finite, to_write
 from decentral_jax.checkpoints._bucket import BucketPath
 from decentral_jax.checkpoints._files import (
     DIGESTS,
@@ -28,6 +28,7 @@ from decentral_jax.checkpoints._files import (
 )
 from decentral_jax.checkpoints._folder import Folder, rank
 from decentral_jax.checkpoints._migration import migrate_notes, tied_if_equal
+from decentral_jax.checkpoints._other_splits import read_for_same_workers
 from decentral_jax.checkpoints._other_workers import Integers, start_anew
 from decentral_jax.checkpoints._parts import find_trained
 from decentral_jax.checkpoints._state import (
@@ -37,7 +38,6 @@ from decentral_jax.checkpoints._state import (
     from_json,
     get,
     leaf_paths,
-    match,
     report_hyperparams,
 )
 from decentral_jax.processes._agreement import agree, agrees, on_first, tell_all
@@ -347,9 +347,7 @@ class Checkpoints:
                     if workers.inner or auto is not workers:
                         new = jax.device_put(new, places)
             else:
-                sources = match(step, notes["state"], own)
-                saved = SavedArrays(path / STATE, notes, sources, leaves, places, axes)
-                new = saved.read(range(len(leaves)))
+                new = read_for_same_workers(path / STATE, notes, like, own, workers)
         except (OSError, ValueError):
             # A run that still saves may have deleted it after a newer one.
             if jax.process_count() > 1 or (path / DIGESTS).exists():

@@ -18,6 +18,7 @@ from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.states import children_with_paths
 from decentral_jax._core.ties import tied_like
 from decentral_jax.checkpoints._new_fields import has_new_field
+from decentral_jax.checkpoints._other_splits import OtherSplits
 from decentral_jax.checkpoints._state import Description, leaf_paths
 from decentral_jax.transforms import AccumulationState
 
@@ -108,6 +109,9 @@ def migrate(saved: PyTree, like: PyTree) -> PyTree:
         if arrays[name] is AccumulationState._field_defaults["excess"]:
             del arrays[name]
     new_arrays = set(_new_arrays(like))
+    named = [(_name(path), x) for path, x in jax.tree.leaves_with_path(like)]
+    splits = OtherSplits(like, [np.shape(arrays.get(name, x)) for name, x in named])
+    convertible = {named[i][0] for i in splits.numbers}
     problems = []
 
     def take(path: Any, initial: Any) -> Any:
@@ -116,7 +120,7 @@ def migrate(saved: PyTree, like: PyTree) -> PyTree:
             if name not in new_arrays:
                 problems.append(f"{name} was not saved")
             return initial
-        if np.shape(arrays[name]) != np.shape(initial):
+        if np.shape(arrays[name]) != np.shape(initial) and name not in convertible:
             shapes = f"{np.shape(arrays[name])}, not {np.shape(initial)}"
             problems.append(f"{name} was saved with the shape {shapes}")
         return arrays.pop(name)
@@ -128,7 +132,8 @@ def migrate(saved: PyTree, like: PyTree) -> PyTree:
             f"like must have the saved arrays, but {'; '.join(problems[:3])}: create "
             "it with the model, the optimizer, and the workers of the saved run."
         )
-    return tied_if_equal(state, like)
+    leaves, structure = jax.tree.flatten(state)
+    return tied_if_equal(structure.unflatten(splits.converted(leaves)), like)
 
 
 def tied_if_equal(state: PyTree, like: PyTree) -> PyTree:
