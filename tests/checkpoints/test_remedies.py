@@ -304,6 +304,16 @@ def test_a_state_to_migrate_differs():
     np.testing.assert_array_equal(state.trace, ONES)
 
 
+def test_statistics_of_devices_without_their_parameter():
+    params = {"w": jnp.ones((4, 6))}
+    like = optax.scale_by_factored_rms(min_dim_size_to_factor=2).init(params)
+    saved = like._replace(v_row={"w": jnp.ones(8)})
+    with error_with("restore the parameters and the optimizer's state in one call"):
+        migrate(saved, like)
+    _, state = migrate((params, saved), (params, like))
+    np.testing.assert_array_equal(state.v_row["w"], np.ones(4))
+
+
 @pytest.mark.slow
 def test_an_injected_rate(tmp_path, caplog):
     caplog.set_level("INFO", "decentral_jax")

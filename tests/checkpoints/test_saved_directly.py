@@ -37,13 +37,15 @@ def read_pickle(folder):
 
 def assert_restores_numbered_arrays(state):
     optimizer = saved_directly.nnx_optimizer()
-    expected = jax.tree.leaves(saved_directly.numbered(nnx.state(optimizer)))
+    # The stored states have no `batch_weights`, which keep their initial zeros.
+    new, old = nnx.state(optimizer, nnx.PathContains("batch_weights"), ...)
+    expected = jax.tree.leaves(nnx.merge_state(new, saved_directly.numbered(old)))
     if isinstance(state, dict):
         dictionary, state = state, nnx.state(optimizer)
         nnx.replace_by_pure_dict(state, dictionary)
     nnx.update(optimizer, state)
     found = jax.tree.leaves(nnx.state(optimizer))
-    np.testing.assert_equal(jax.device_get(found), expected)
+    np.testing.assert_equal(*jax.device_get((found, expected)))
 
 
 @pytest.mark.filterwarnings("ignore:Sharding info not provided")
@@ -56,16 +58,6 @@ def test_nnx_optimizers_migrate(saved, form, release):
         contents = read_pickle(folder), checkpointer.restore(folder / "orbax")
     for content in contents:
         assert_restores_numbered_arrays(dj.checkpoints.migrate(content, like))
-
-
-@pytest.mark.filterwarnings("ignore:Sharding info not provided")
-@pytest.mark.parametrize("form", saved_directly.NNX_FORMS)
-def test_nnx_optimizers_of_the_last_release_need_no_migration(saved, form):
-    folder = saved / RELEASES[-1] / f"nnx_{form}"
-    like = saved_directly.NNX_FORMS[form](saved_directly.nnx_optimizer())
-    assert_restores_numbered_arrays(read_pickle(folder))
-    with ocp.StandardCheckpointer() as checkpointer:
-        assert_restores_numbered_arrays(checkpointer.restore(folder / "orbax", like))
 
 
 @pytest.mark.filterwarnings("ignore:Sharding info not provided")
@@ -82,9 +74,9 @@ def test_training_continues(saved, name, release, standard_promotion):
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("name", saved_directly.ALGORITHMS)
+@pytest.mark.parametrize("name", sorted({*saved_directly.ALGORITHMS} - {"diloco"}))
 @pytest.mark.parametrize("release", RELEASES[1:])
-def test_states_of_later_releases_need_no_migration(saved, name, release):
+def test_states_without_new_fields_need_no_migration(saved, name, release):
     data = (saved / release / name / "flax").read_bytes()
     assert serialization.from_bytes(saved_directly.start(name), data).step[0] == 6
 
