@@ -649,7 +649,7 @@ def test_averages_of_sampled_clients(layout, outer):
     """Federated averaging: all workers take over the mean of the active ones."""
     period, rounds = 3, 4
     active = np.random.default_rng(0).random((rounds, 8)) < 0.4
-    active[1] = False  # then all take part
+    active[1] = False
     assert 0 < active.sum() < active.size
     tx = dj.average_parameters(period=period, outer=outer)
 
@@ -668,18 +668,16 @@ def test_averages_of_sampled_clients(layout, outer):
 
     targets = np.random.default_rng(1).normal(size=(8, 3)).astype(np.float32)
     found = np.asarray(LAYOUTS[layout](worker, 8)(targets, active.T))
-    common, momentum = np.zeros(3), np.zeros(3)
+    models, momentum = np.zeros((8, 3)), np.zeros(3)
     for r in range(rounds):
-        ends = targets + 0.9**period * (common - targets)
-        chosen = active[r] if active[r].any() else np.ones(8, bool)
-        mean = ends[chosen].mean(0)
+        ends = targets + 0.9**period * (models - targets)
+        mean = ends[active[r]].mean(0) if active[r].any() else None
         if outer is None:
-            common = mean
+            models = ends if mean is None else np.tile(mean, (8, 1))
         else:
-            momentum = 0.5 * momentum + common - mean
-            common = common - 0.5 * momentum
-        after = found[:, period * (r + 1) - 1]
-        np.testing.assert_allclose(after, np.tile(common, (8, 1)), atol=1e-6)
+            momentum = 0.5 * momentum + (0 if mean is None else models[0] - mean)
+            models = models - 0.5 * momentum
+        np.testing.assert_allclose(found[:, period * (r + 1) - 1], models, atol=1e-6)
 
 
 def test_trimmed_gossip_needs_equal_degrees_in_both_directions():

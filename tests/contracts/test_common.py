@@ -410,13 +410,16 @@ def test_optax_finds_states_like_the_parameters(name):
         tx, lambda _, size: size, state, sizes, transform_non_params=lambda _: 0
     )
 
-    def check(size, part):
-        # A list of counters is not like the parameters.
+    def check(path, size, part):
+        # Neither the record of weights nor a list of counters is like the parameters.
+        if jax.tree_util.keystr(path).endswith(".batch_weights"):
+            assert size == 0
+            return
         floats = [x for x in jax.tree.leaves(part) if jnp.result_type(x) != jnp.int32]
         vectors = [x.size for x in floats if jnp.ndim(x) == 1]
         assert vectors == [size] * bool(size)
 
-    jax.tree.map(check, found, state)
+    jax.tree.map_with_path(check, found, state)
     kept = optax.tree_map_params(tx, lambda x: x, state)
     assert jax.tree.structure(kept) == jax.tree.structure(state)
 

@@ -182,3 +182,16 @@ def test_a_worker_that_is_not_active_has_no_weight():
     found = jax.vmap(moved, axis_name="workers")(GRADS, weights, active)
     expected = np.average(GRADS, weights=weights * active)
     np.testing.assert_allclose(found, -expected, rtol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("tx", "expected"),
+    [(dj.local_sgd(1.0, period=1), -GRADS), (dj.diloco(1.0, period=1), 0 * GRADS)],
+    ids=["own models", "common model"],
+)
+def test_if_nobody_is_active_a_diverged_worker_does_no_harm(tx, expected):
+    def moved(grad):
+        return updates_of(tx, [grad], active=[False])[0][0]
+
+    found = jax.vmap(moved, axis_name="workers")(np.float32([np.nan, *GRADS]))
+    np.testing.assert_array_equal(found[1:], expected)

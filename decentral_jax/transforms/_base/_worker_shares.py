@@ -10,16 +10,16 @@ from decentral_jax._core.numbers import PyTree, weighted, widest
 
 def times_share(
     tree: PyTree, weight: jax.Array, axis_name: AxisName, if_all_zero: float
-) -> tuple[PyTree, jax.Array]:
+) -> tuple[PyTree, jax.Array, jax.Array]:
     """Scales a worker's tree, so that the mean of all trees is their weighted mean.
 
-    It also returns the factor, the worker's share. That is w_i / mean(w), so that
-    arrays are rounded as without weights.
+    It also returns the factor, the worker's share, and whether any weight is above 0.
+    The share is w_i / mean(w), so that arrays are rounded as without weights.
     """
     weight = weight.astype(widest(tree))
     mean = WorkerAxis.bind(axis_name).mean_of_few(weight)
     share = jnp.where(mean > 0, weight / mean, if_all_zero)
-    return jax.tree.map(lambda x: weighted(x, share), tree), share
+    return jax.tree.map(lambda x: weighted(x, share), tree), share, mean > 0
 
 
 def weighted_gradients(

@@ -104,7 +104,7 @@ def measure_agreement(
             # `average_parameters` scales the changes before the exchange, and passes
             # `worker_share`. Here the exchange has scaled them itself.
             weight = check_weight("worker_weight", extra_args["worker_weight"])
-            updates, worker_share = times_share(
+            updates, worker_share, _ = times_share(
                 updates, weight, axis_name, if_all_zero=0
             )
         scaled = partial(for_squared_norm, "The agreement of dj.measure_agreement")

@@ -372,8 +372,14 @@ def _exchange(
 
     def update_fn(updates, state, params=None, *, number=None, weight=None):
         extra_args = {}
+        own, anyone_counts = updates, None
         if weight is not None and topology is None:
-            updates, share = times_share(updates, weight, axis_name, if_all_zero=1)
+            # An `exchange` needs shares that sum to n. It has no inactive workers, and
+            # updates of weight 0 have been dropped.
+            if_all_zero = 0 if exchange is None else 1
+            updates, share, anyone_counts = times_share(
+                updates, weight, axis_name, if_all_zero
+            )
             # Without the share, unequal weights would look like changes that disagree.
             # Only `measure_agreement` needs it, and a user's optimizer may refuse it.
             if states_in(state, AgreementState):
@@ -385,6 +391,10 @@ def _exchange(
         updates = jax.tree.map(wide, updates)
         # Plain averaging has no common model, and no outer optimizer.
         if params is None:
+            if anyone_counts is not None:
+                updates = optax.tree.where(
+                    anyone_counts, updates, jax.tree.map(wide, own)
+                )
             return updates, state
         return outer.update(updates, state, params, **extra_args)
 

@@ -361,7 +361,7 @@ def _weighted_average(
     average = partial(
         hub_average, shares=None, step=step, hub_axis=hub_axis, worker_axis=worker_axis
     )
-    scaled, _ = times_share(models, weight, worker_axis, if_all_zero=1)
+    scaled, *_ = times_share(models, weight, worker_axis, if_all_zero=1)
     hub_model = average(scaled, None)
     if topology is None:
         return hub_model
