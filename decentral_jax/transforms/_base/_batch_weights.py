@@ -10,7 +10,6 @@ on the update, because a momentum mixes batches. So a weight w is split in two:
 The transformation that averages holds m, in the field `batch_weights` of its state.
 """
 
-import functools
 from typing import Any, NamedTuple
 
 import jax
@@ -44,13 +43,13 @@ def no_batch_weights() -> jax.Array:
 
 
 def weighing_chain(
-    *parts: optax.GradientTransformationExtraArgs,
+    *parts: optax.GradientTransformation,
 ) -> optax.GradientTransformationExtraArgs:
     """Performs `optax.chain`, and weighs the gradient if `update` gets a weight.
 
     The last part averages, and passes its argument `_typical_weight` to `record_batch`.
     """
-    *local, averaging = parts
+    *local, averaging = map(optax.with_extra_args_support, parts)
     chain = optax.chain(*parts)
 
     def update_fn(updates, state, params=None, **extra_args):
@@ -63,11 +62,13 @@ def weighing_chain(
         updates = jax.tree.map(lambda g: weighted(jnp.asarray(g), factor), updates)
         # An optimizer that weighs, too, such as an all-reduce within a machine, must
         # not apply the factor again.
-        updates, local_states = optax.chain(*local).update(
+        local_update: Any = optax.chain(*local).update
+        updates, local_states = local_update(
             updates, state[:-1], params, **extra_args | {"worker_weight": typical}
         )
-        average = functools.partial(averaging.update, _typical_weight=typical)
-        updates, last_state = average(updates, state[-1], params, **extra_args)
+        updates, last_state = averaging.update(
+            updates, state[-1], params, _typical_weight=typical, **extra_args
+        )
         return updates, (*local_states, last_state)
 
     return optax.GradientTransformationExtraArgs(chain.init, update_fn)

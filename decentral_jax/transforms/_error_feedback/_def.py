@@ -292,7 +292,7 @@ def error_feedback(
             worker_weight = weight_of_change(record, state.count, 1)
             state = state._replace(batch_weights=record)
         us = weighted_gradients(us, worker_weight, axis_name)
-        update = _update_attached if is_attached else _update_detached
+        update: Any = _update_attached if is_attached else _update_detached
         moved, state = update(rule, us, state, like, axis)
         return optax.tree.cast_like(moved, like), state
 
