@@ -14,7 +14,7 @@ import jax
 import numpy as np
 
 from decentral_jax._core.numbers import PyTree
-from decentral_jax.data._loader import as_examples
+from decentral_jax.data._examples import as_examples
 from decentral_jax.sites._protocol._spans import Spans
 
 ROUNDS = 6  # of the cipher

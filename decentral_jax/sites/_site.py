@@ -203,7 +203,7 @@ class Site:
                 self._background.keep_regularly(keep_every, self._copy_common, step)
             self._watch = Watch(self._tree)
 
-        def join(stored: _settings.Settings) -> None:
+        def settings_for(stored: _settings.Settings) -> _settings.Settings:
             rule = outer or stored.get("outer", _settings.DEFAULT_OUTER)
             request_bytes = None
             if not stored:
@@ -211,21 +211,16 @@ class Site:
                 if rule == "flat" and period is None:
                     request_bytes = self._agree_on_link()
             likes = self._tree.trained, self._tree.untrained
-            self._settings = _settings.new_settings(
+            return _settings.new_settings(
                 *likes, period, num_steps, rule, must_match, stored, request_bytes
             )
-            kind = Stream if period is None else Period
-            self._exchange = kind(self.name, self._tree, self._hosts, self._background)
-            self._exchange.prepare(self._settings, overlap, step)
-            self._pacing = self._exchange.pacing
-            self._exchange.join(self._settings, self._tree.take_apart(params))
 
         self._hosts.tell(connect)
         self._is_open = True
         try:
             stored = self._read_manifest()
             try:
-                join(stored)
+                self._join(settings_for(stored), params, overlap)
             except ValueError:
                 # Another site may have begun the run meanwhile, with another rule.
                 if stored or outer:
@@ -234,7 +229,7 @@ class Site:
                 stored = self._read_manifest()
                 if not stored or stored["outer"] == _settings.DEFAULT_OUTER:
                     raise
-                join(stored)
+                self._join(settings_for(stored), params, overlap)
             self._greet(params, step)
         except BaseException:
             self._close(waits=False)
@@ -554,6 +549,16 @@ class Site:
         self._hosts.tell(lambda: self._background.agree_on_link())
         wait_until(self._hosts, lambda seconds: self._background.is_done(seconds))
         return self._hosts.tell(lambda: self._background.request_bytes)
+
+    def _join(
+        self, settings: _settings.Settings, params: PyTree, overlap: bool
+    ) -> None:
+        self._settings = settings
+        kind = Stream if settings["period"] is None else Period
+        self._exchange = kind(self.name, self._tree, self._hosts, self._background)
+        self._exchange.prepare(settings, overlap, self._first_step)
+        self._pacing = self._exchange.pacing
+        self._exchange.join(settings, self._tree.take_apart(params))
 
     def _greet(self, params: PyTree, step: int) -> None:
         """Checks that the run which the site has joined is the one that it expects."""

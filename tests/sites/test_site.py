@@ -80,7 +80,9 @@ def exchange_of(outer):
     if outer == "average":
         return exchange
     momentum, rounds = 1 - PERIOD / 120, STEPS // PERIOD
-    return dj.adaptive_momentum(exchange, momentum=momentum, num_exchanges=rounds)
+    return dj.adaptive_momentum(
+        exchange, momentum=momentum, num_exchanges=rounds, keep_zeros=False
+    )
 
 
 def assert_equals_workers(model, train):
