@@ -487,14 +487,16 @@ def selection_in(compressor: Compressor, *, decompresses: bool) -> Selection | N
     return None if bypassed & overridden(compressor) else compressor
 
 
-def check_numbered(shape: tuple[int, ...]) -> None:
-    """Checks that positions in a leaf of this shape fit into int32."""
-    if math.prod(shape) >= 2**31:
-        raise ValueError(
-            f"a leaf of shape {shape} has {math.prod(shape):,} entries, of which int32 "
-            "cannot number all: split it into several leaves, or use "
-            "dj.compression.random_block or dj.compression.chunked_top_k."
-        )
+def check_numbered(shape: tuple[int, ...], whole_model: bool) -> None:
+    """Checks that positions in a leaf, or in the joined model, fit into int32."""
+    if math.prod(shape) < 2**31:
+        return
+    array = "the model" if whole_model else f"a leaf of shape {shape}"
+    remedy = "drop whole_model=True" if whole_model else "split it into several leaves"
+    raise ValueError(
+        f"{array} has {math.prod(shape):,} entries, of which int32 cannot number all: "
+        f"{remedy}, or use dj.compression.random_block or dj.compression.chunked_top_k."
+    )
 
 
 def numbered(shape: tuple[int, ...]) -> jax.Array:

@@ -305,7 +305,7 @@ class RandomK(Selection):
 
     def _positions(self, key: jax.Array, x: jax.Array) -> jax.Array:
         """Returns increasing positions in the flattened array, `[k]`."""
-        check_numbered(x.shape)
+        check_numbered(x.shape, self.whole_model)
         size = share(x.size, self.ratio)
         if not size:
             return jnp.zeros(0, jnp.int32)

@@ -36,7 +36,7 @@ class TopK(Codec):
 
     def compress(self, key: jax.Array, x: jax.Array) -> tuple[jax.Array, jax.Array]:
         """Returns two vectors: the largest-magnitude entries, and their positions."""
-        check_numbered(x.shape)
+        check_numbered(x.shape, self.whole_model)
         k = self.k if self.k is not None else share(x.size, self.ratio)
         if not x.size:
             k = 0
