@@ -42,7 +42,7 @@ class Bidirectional:
 
     codec: Codec
     back: Codec
-    balance: bool = dataclasses.field(default=False, kw_only=True)
+    balance: bool = dataclasses.field(default=True, kw_only=True)
 
     def init(self, leaves: list[jax.Array]) -> tuple[()]:
         """Returns `()`, because this compressor keeps no state between steps."""
@@ -292,7 +292,7 @@ def _nonzero_flags(
 
 
 def bidirectional(
-    codec: Codec, back: Codec | None = None, *, balance: bool = False
+    codec: Codec, back: Codec | None = None, *, balance: bool = True
 ) -> Bidirectional:
     r"""Constructs a compressor that shortens the workers' updates, and then their mean.
 
@@ -307,10 +307,9 @@ def bidirectional(
     compressed updates, instead of :math:`n - 1` with the codec alone.
     `dj.error_feedback` makes up for the errors of both codecs.
 
-    Leaves smaller than :math:`n` times 16 KiB are joined into one vector per dtype, so
-    large entries in one leaf can increase the error in another; see `balance`. A small
-    leaf that is zero on all workers, such as the update of a frozen parameter, stays
-    zero.
+    Leaves smaller than :math:`n` times 16 KiB are joined into one vector per dtype, at
+    a common scale. A small leaf that is zero on all workers, such as the update of a
+    frozen parameter, stays zero.
 
     Args:
       codec: :math:`C`, the `Codec` for the updates, such as `chunked_top_k` or `sign`.
@@ -321,6 +320,7 @@ def bidirectional(
         compressed, if one is about eight or more times smaller than another. A leaf's
         scale is the mean magnitude of its nonzero entries, averaged over the workers.
         To agree on the scales, the workers first exchange two bytes per joined leaf.
+        False saves that message, but buries small leaves in the errors of large ones.
 
     Raises:
       ValueError: If `codec` is linear.

@@ -93,7 +93,7 @@ class BlockQuantize(Codec):
 
 
 def block_quantize(
-    bits: int, *, block: int = 512, keep_zeros: bool = False
+    bits: int, *, block: int = 512, keep_zeros: bool | None = None
 ) -> BlockQuantize:
     r"""Constructs a `Codec` that rounds each entry to one or two bits.
 
@@ -117,8 +117,8 @@ def block_quantize(
       block: Number of consecutive entries in a block. The last block of a leaf may be
         shorter.
       keep_zeros: Whether entries that are exactly 0 stay 0, such as the updates of
-        pruned weights. It needs `bits=2`, and costs no bytes, but increases the error
-        of blocks that hold a zero.
+        pruned weights. By default, they do with two bits; one bit has no level for
+        them. It costs no bytes, but increases the error of blocks that hold a zero.
 
     References:
       Zheng, Huang & Kwok, "Communication-Efficient Distributed Blockwise Momentum SGD
@@ -138,6 +138,8 @@ def block_quantize(
             f"bits must be 1 or 2, got {bits}: for 3 to 8 bits, pass quantize(bits)."
         )
     block = check_int("block", block, minimum=1)
+    if keep_zeros is None:
+        keep_zeros = bits == 2
     if check_bool("keep_zeros", keep_zeros) and bits == 1:
         raise ValueError(
             "keep_zeros=True needs a level for zero, which one bit lacks: pass bits=2."

@@ -1,7 +1,9 @@
 """Compression that keeps zeros, and the scales of small arrays."""
 
 import jax
+import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 import decentral_jax as dj
@@ -12,7 +14,8 @@ from tests.support.send_less_runs import outputs
 
 C = dj.compression
 N = 4
-PLAIN, KEEPING = C.block_quantize(2), C.block_quantize(2, keep_zeros=True)
+PLAIN = C.block_quantize(2, keep_zeros=False)
+KEEPING = C.block_quantize(2)
 
 
 def rounded(codec, x):
@@ -56,7 +59,29 @@ def test_what_is_not_finite_is_not_rounded_to_zero(bad):
     assert not np.isfinite(rounded(KEEPING, np.float32([0, 1, bad]))).all()
 
 
+@pytest.mark.parametrize("codec", [C.sign(), C.top_k(16), KEEPING], ids=str)
+def test_a_small_leaf_trains_beside_one_whose_steps_are_a_thousand_times_longer(codec):
+    tx = dj.ef_sgd(0.05, C.bidirectional(codec))
+    sizes = [1, 1e-3]
+    noise = [normal((N, 400, n), n) for n in (1024, 64)]
+
+    def step(carry, noise):
+        params, state = carry
+        parts = zip(params, sizes, noise, strict=True)
+        grads = [x - size * (1 + e) for x, size, e in parts]
+        updates, state = tx.update(grads, state, params)
+        return (optax.apply_updates(params, updates), state), None
+
+    def train(noise):
+        start = [jnp.zeros(x.shape[1:]) for x in noise]
+        return dj.scan(step, (start, tx.init(start)), noise)[0][0]
+
+    _, small = LAYOUTS["vmap"](train, N)(noise)
+    assert np.sqrt(np.mean((np.asarray(small) / 1e-3 - 1) ** 2)) < 0.15
+
+
 def test_one_bit_cannot_keep_zeros():
+    assert not C.block_quantize(1).keep_zeros
     with pytest.raises(ValueError, match="pass bits=2"):
         C.block_quantize(1, keep_zeros=True)
 
@@ -69,8 +94,8 @@ def test_similar_leaves_without_zeros_keep_their_numbers(dtype):
     leaves[0][:, 5] = 40
     leaves[1] /= 2
     leaves.insert(1, np.zeros((N, 9), dtype))
-    expected = mean_of(C.bidirectional(PLAIN), leaves)
-    found = mean_of(C.bidirectional(KEEPING, balance=True), leaves)
+    expected = mean_of(C.bidirectional(PLAIN, balance=False), leaves)
+    found = mean_of(C.bidirectional(KEEPING), leaves)
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, 2e-3), found, expected)
 
 
@@ -85,8 +110,8 @@ def test_with_balance_each_leaf_has_an_error_of_its_own_size(count):
         norm = np.linalg.norm
         return [norm(x - y.mean(0)) <= 0.7 * norm(y.mean(0)) for x, y in pairs]
 
-    assert all(is_near(C.bidirectional(KEEPING, balance=True)))
-    assert not all(is_near(C.bidirectional(KEEPING)))
+    assert all(is_near(C.bidirectional(KEEPING)))
+    assert not all(is_near(C.bidirectional(KEEPING, balance=False)))
 
 
 @pytest.mark.slow
@@ -100,7 +125,7 @@ def test_errors_and_scales_do_not_raise_each_other(num_workers):
         for seed, (shape, size) in enumerate(sizes.items())
     ]
     leaves[3][..., ::2] = 0
-    tx = dj.error_feedback(C.bidirectional(KEEPING, balance=True))
+    tx = dj.error_feedback(C.bidirectional(KEEPING))
     means, _ = outputs(tx, leaves, [x[0, 0] for x in leaves])
     for mean, given, size in zip(means, leaves, sizes.values(), strict=True):
         unsent = np.cumsum(given.mean(0) - mean[0], 0)
