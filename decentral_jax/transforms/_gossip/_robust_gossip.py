@@ -10,7 +10,7 @@ import optax
 
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
 from decentral_jax._collectives.gossip import bind, gossip_round, mix_decoded
-from decentral_jax._collectives.inner import check_may_join
+from decentral_jax._collectives.inner import check_may_join, sum_over_parts
 from decentral_jax._collectives.model_axes import counted_once, model_sum
 from decentral_jax._collectives.plans import partial_permutations
 from decentral_jax._core.checks import check_axis_name, check_int, check_interval
@@ -99,7 +99,7 @@ def clipped(
         return difference
     dtype = widest(leaves)
     squares = jnp.stack([jnp.square(x).sum().astype(dtype) for x in leaves])
-    norm = safe_sqrt(model_sum(squares.sum(), axes))
+    norm = safe_sqrt(model_sum(sum_over_parts(squares.sum()), axes))
     # If any entry is not finite, neither is the norm.
     limit = fitted(radius, norm)
     scale = limit / jnp.maximum(norm, limit)
