@@ -222,3 +222,12 @@ def cosine_top_k(
         raise ValueError(f"tile must be at most 256, got {tile}: pass 64.")
     check_choice("divided_by", divided_by, get_args(DividedBy))
     return CosineTopK(k, tile, divided_by)
+
+
+def check_divided_by_workers(compressor: object) -> None:
+    """Checks that a compressor returns the mean of the messages, as estimates need."""
+    if isinstance(compressor, CosineTopK) and compressor.divided_by == "senders":
+        raise ValueError(
+            f"compressor={compressor!r} does not return the mean of the workers' "
+            'messages, so the estimates would be biased: drop divided_by="senders".'
+        )

@@ -181,7 +181,7 @@ def test_a_gather_in_one_hop_is_counted_as_a_gather():
         ({"streaming": True}, False, 2),
         ({}, True, 5),
         ({"streaming": True}, True, 2),
-        ({"different_data": True}, False, 7),
+        ({"different_data": True}, False, 9),
     ],
     ids=str,
 )
@@ -276,7 +276,7 @@ def test_a_shared_message_changes_no_finding_about_a_step(name, monkeypatch):
         workers.spmd(lambda x: tx.update(x, tx.init(x), x)).eval_shape(params)
         return findings.copy()
 
-    record(_sharded, _sharded.has_joint_norm)
+    record(_sharded, _sharded.takes_part_for_whole)
     record(_tracing, _tracing.check_lockstep)
     found = findings_about_a_step()
     assert len(found) >= 2

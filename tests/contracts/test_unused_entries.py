@@ -1,8 +1,11 @@
 """Entries that have stopped getting gradients come to rest, also under Adam.
 
 Adam turns any constant, however small, into a full step. So an algorithm that corrects
-gradients before the optimizer must not pass on what rounding has left in its state.
+gradients before the optimizer must not pass on what rounding or compression has left
+in its state.
 """
+
+import math
 
 import jax
 import jax.numpy as jnp
@@ -12,28 +15,27 @@ import pytest
 
 import decentral_jax as dj
 from tests.reference import worker_adam
+from tests.support.registry import ALGORITHMS
 
 pytestmark = pytest.mark.usefixtures("standard_promotion", "optimized")
 RING = dj.topology.ring(4)
-TOP = dj.compression.top_k(2)
 USED = 200  # the first steps, in which all rows occur
-# With `STALE`, all that put a sum over earlier steps before the optimizer.
-CORRECTING = {
+# Only rounding leaves old values in their trackers.
+TRACKING = {
     "detag": lambda x, **wire: dj.detag(x, RING, rounds=2, **wire),
     "detag_local_steps": lambda x, **wire: dj.detag(x, RING, local_steps=4, **wire),
     "dsgt": lambda x, **wire: dj.dsgt(x, RING, **wire),
-    "send_less_weak_correction": lambda x: dj.send_less(
-        x, ratio=60, num_steps=None, different_data=True
-    ),
 }
-# Compression and rounding leave old values in these. The reference says so.
-STALE = {
-    "beer": lambda x: dj.beer(x, RING, TOP, consensus_rate=0.3),
-    "ef21": lambda x: dj.ef21(x, TOP),
-    "send_less": lambda x: dj.send_less(
-        x, ratio=30, num_steps=None, different_data=True
-    ),
-}
+# These take a learning rate, and no optimizer. The last one begins with a moving
+# average, so that its gradients never stop.
+LEFT_OUT = "apam", "demo", "qg_dsgdm", "_ef21m"
+# One setting of each algorithm
+COMMON = {}
+for _name, _algorithm in ALGORITHMS.items():
+    if not _algorithm.variant and _algorithm.build.__name__ not in LEFT_OUT:
+        _options = "local_steps", "different_data", "outer", "streaming", "when"
+        _kind = _algorithm.build, *map(_algorithm.arguments.get, _options)
+        COMMON.setdefault(_kind, _name)
 OPTIMIZERS = {
     "adamw": optax.adamw(0.01, b2=0.95, weight_decay=0.0),
     "worker_adamw": dj.worker_adamw(0.01, b2=0.95, weight_decay=0.0, num_workers=4),
@@ -70,18 +72,74 @@ def drift(tx, steps=6000):
     return np.abs(rows[-1] - rows[steps // 2]).max()
 
 
-@pytest.mark.parametrize("optimizer", OPTIMIZERS)
-@pytest.mark.parametrize("name", CORRECTING)
-def test_rows_that_no_longer_occur_stay(name, optimizer):
-    assert drift(CORRECTING[name](OPTIMIZERS[optimizer])) < 1e-2
+@pytest.mark.parametrize("name", TRACKING)
+def test_rows_that_no_longer_occur_stay_under_worker_adamw(name):
+    assert drift(TRACKING[name](OPTIMIZERS["worker_adamw"])) < 1e-2
+
+
+def idle_drift(tx, shape=8, scale=1e6):
+    """Returns how far rows, a column, and entries of a vector move long after use."""
+    workers, rng = dj.Workers(shape, jax.devices()[:1]), np.random.default_rng(0)
+    start = {"table": jnp.zeros((12, 5)), "vector": jnp.zeros(5)}
+    is_used = {"table": np.outer(np.arange(12) < 6, np.arange(5) < 4)}
+    is_used["vector"] = np.arange(5) < 3
+    noise = rng.standard_normal((*workers.shape, 2400, 12, 5), np.float32)
+
+    def step(carry, given):
+        (params, state), (t, noise) = carry, given
+        targets = {"table": 1 + noise, "vector": noise[0] - 1}
+        grads = jax.tree.map(
+            lambda x, y, used: scale * (x - y) * (used | (t < USED)),
+            *(params, targets, is_used),
+        )
+        updates, state = tx.update(grads, state, params)
+        return (optax.apply_updates(params, updates), state), params
+
+    def train(carry, noise):
+        return dj.scan(step, carry, (jnp.arange(len(noise)), noise))[1]
+
+    paths = workers.spmd(train)(workers.replicate((start, tx.init(start))), noise)
+    moves = []
+    for name, used in is_used.items():
+        path = np.reshape(paths[name], (-1, 2400, *used.shape)).mean(0)
+        assert np.abs(path[-1][used]).mean() > 0.3  # It has trained.
+        moves.append(np.abs(path[-1] - path[1200])[~used].max())
+    return max(moves)
+
+
+# These hold no estimate of a gradient, but their idle entries take a slow random walk.
+UNKEPT = "nobody keeps the error of the mean of a block that also has used entries"
+WANDERING = {
+    "powersgd": "the mean of large residuals has rounding errors above Adam's eps",
+    "send_less_streaming": UNKEPT,
+    "send_less_streaming_different_data": UNKEPT,
+}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", STALE)
-def test_stale_estimates_need_the_references_remedy(name):
-    assert drift(STALE[name](OPTIMIZERS["adamw"])) > 1
-    remedy = optax.sgd(0.1) if name == "beer" else optax.adam(0.01, b2=0.95, eps=1e-4)
-    assert drift(STALE[name](remedy)) < 0.1
+@pytest.mark.parametrize("name", COMMON.values())
+def test_idle_entries_stay_in_every_algorithm_if_the_loss_is_large(name, request):
+    if name in WANDERING:
+        request.applymarker(pytest.mark.xfail(reason=WANDERING[name], strict=True))
+    algorithm = ALGORITHMS[name]
+    tx = algorithm.build(optax.adam(0.01, b2=0.9), **algorithm.arguments)
+    assert idle_drift(tx, algorithm.shape) < 0.02
+
+
+SIGN, LONG_RING = dj.compression.sign(), dj.topology.ring(8)
+ADAM = optax.adam(0.01, b2=0.9)
+COMPRESSED = {
+    "beer": dj.beer(ADAM, LONG_RING, SIGN, consensus_rate=0.3),
+    "ef21": dj.ef21(ADAM, SIGN),
+    "drift_correction": optax.chain(
+        dj.drift_correction(SIGN, period=3), dj.local_sgd(ADAM, period=3)
+    ),
+}
+
+
+@pytest.mark.parametrize("name", COMPRESSED)
+def test_they_stay_with_a_compressor_that_has_no_zero(name):
+    assert idle_drift(COMPRESSED[name], scale=1.0) < 0.02
 
 
 def in_float64(name, adamw, steps):
@@ -135,35 +193,97 @@ def test_they_follow_a_reference_in_float64_for_20_000_steps(name, n):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", BY_THE_PAGES)
 def test_they_stay_with_short_messages(name):
-    tx = CORRECTING[name](OPTIMIZERS["adamw"], wire_dtype="bfloat16")
+    tx = TRACKING[name](OPTIMIZERS["adamw"], wire_dtype="bfloat16")
     assert drift(tx, 20_000) < 1e-2
 
 
-@pytest.mark.parametrize("name", ["detag", "detag_local_steps", "dsgt"])
-def test_a_tiny_gradient_of_one_worker_moves_all(name):
-    """To the others, it looks like a leftover. It must not be lost for that."""
-    tx = CORRECTING[name](optax.sgd(1.0))
+def speeds(tx, gradients, steps=400):
+    """Returns each worker's late movement per step, for constant gradients."""
 
     def run(gradient):
         def step(carry, _):
             updates, state = tx.update(gradient, carry[1], carry[0])
-            return (carry[0] + updates, state), carry[0]
+            return (carry[0] + updates, state), updates
 
-        return dj.scan(step, (jnp.zeros(1), tx.init(jnp.zeros(1))), None, length=401)[1]
+        start = jnp.zeros_like(gradient)
+        return dj.scan(step, (start, tx.init(start)), None, length=steps)[1]
 
-    gradients = np.float32([[4e-6], [0], [0], [0]])
-    models = jax.vmap(run, axis_name="workers")(gradients)
+    updates = jax.jit(jax.vmap(run, axis_name="workers"))(np.float32(gradients))
+    return -np.mean(updates[:, steps // 2 :], 1)
+
+
+EXACT = dj.compression.identity()
+ESTIMATING = TRACKING | {
+    "beer": lambda x: dj.beer(x, RING, EXACT, consensus_rate=0.5),
+    "ef21": lambda x: dj.ef21(x, EXACT),
+    "drift_correction": lambda x: optax.chain(
+        dj.drift_correction(EXACT, period=2), dj.local_sgd(x, period=2)
+    ),
+}
+
+
+@pytest.mark.parametrize("beside", [0.0, 1.0], ids=["alone", "beside a large one"])
+@pytest.mark.parametrize("name", ESTIMATING)
+def test_a_tiny_gradient_of_one_worker_counts_in_full(name, beside):
+    """To the others, it looks like a leftover. It must not be lost for that."""
+    gradients = [[4e-9, beside], *[[0, beside]] * 3]
     calls = 2 if name == "detag" else 1
-    speed = calls * (models[:, 200] - models[:, 400]) / 200
-    assert (speed > 0.2e-6).all()
+    found = calls * speeds(ESTIMATING[name](optax.sgd(1.0)), gradients)
+    np.testing.assert_allclose(found[:, 0], 1e-9, rtol=1e-2)
+
+
+@pytest.mark.parametrize("name", TRACKING)
+def test_adam_takes_full_steps_along_a_tiny_gradient_of_one_worker(name):
+    tx = TRACKING[name](optax.adam(1.0, b2=0.9, eps=1e-12))
+    calls = 2 if name == "detag" else 1
+    found = calls * speeds(tx, [[4e-6], [0], [0], [0]])
+    np.testing.assert_allclose(found, 1, rtol=1e-2)
+
+
+def test_news_of_a_gradient_reaches_the_farthest_worker_with_its_tracker():
+    """Flags only hide what is left long after the last gradient."""
+    tx = dj.compressed_tracking(LONG_RING, EXACT, consensus_rate=1.0)
+    gradients = np.zeros((8, 60, 2, 2), np.float32)
+    gradients[0, 10, 0, 1] = 1  # just before a span ends
+
+    def run(gradients):
+        def step(state, gradient):
+            signal, state = tx.update(gradient, state)
+            return state, (signal, state.tracker)
+
+        return dj.scan(step, tx.init(gradients[0]), gradients)[1]
+
+    signals, trackers = jax.vmap(run, axis_name="workers")(gradients)
+    np.testing.assert_array_equal(signals[:, :22], trackers[:, :22])
+    assert signals[4, 14, 0, 1] > 0
+    assert trackers[:, 24].any()
+    assert not signals[:, 24:].any()
+
+
+@pytest.mark.parametrize(
+    ("shapes", "flags"),
+    [
+        ([(1000, 24), (1000,)], 1024 + 1001),
+        ([(4, 250, 24)], 1024),
+        ([(100_000,)], 1),  # A flag per entry would cost more than the signs save.
+    ],
+    ids=str,
+)
+def test_the_flags_are_counted(shapes, flags):
+    params = [jax.ShapeDtypeStruct(x, "float32") for x in shapes]
+    tx = dj.gradient_differences(dj.compression.nothing())
+    costs = dj.communication_costs(tx, params, axis_sizes={"workers": 4})
+    assert costs.bytes_per_step == 2 * 3 * math.ceil(flags / 8 / 4)
 
 
 def test_a_gradient_that_cancels_a_resting_correction_is_no_leftover():
-    tx, params = CORRECTING["detag_local_steps"](optax.sgd(1.0)), jnp.zeros(1)
+    tx, params = TRACKING["detag_local_steps"](optax.sgd(1.0)), jnp.zeros(1)
     tiny = jnp.full(1, 2.0**-20)
 
     def tracker_after(gradient):
-        state = tx.init(params)._replace(correction=tiny, tracker=tiny)
+        state = tx.init(params)._replace(
+            correction=tiny, tracker=tiny, peak=jnp.ones([])
+        )
         return tx.update(gradient, state, params)[1].tracker
 
     gradients = jnp.stack([-tiny, -tiny, 0 * tiny, 0 * tiny])

@@ -280,7 +280,7 @@ def _double_squeeze(momentum):
             *(compression.sign, momentum),
         ),
         local=momentum_sgd(momentum),
-        compressor=C.bidirectional(C.top_k(1e3), C.sign()),
+        compressor=C.bidirectional(C.top_k(1e3), C.sign(), balance=False),
     )
 
 
@@ -408,7 +408,8 @@ def _arc_top_k(compressor, momentum):
         _ef21m,
         reference,
         alone=True,
-        sent=(70,),  # one vector of ten parameters is not compressed
+        # One vector of ten parameters is not compressed. The rest tells which are idle.
+        sent=(70 + 2 * 7,),
         compressor=compressor,
         momentum=momentum,
     )
@@ -478,6 +479,8 @@ def _diloco(period, fragments, topology=None, **overlap):
 # to seven workers, and an all-reduce of two numbers.
 TWO_BITS = 2 * 7 * (2 + 2 * 4)
 AGREEMENT = 2 * 7 / 8 * (2 * 4)
+# The correction also tells which rows are idle: twice one byte to seven workers.
+CORRECTION = TWO_BITS + 2 * 7
 
 
 def _send_less(ratio, num_steps, different_data, momentum, **fields):
@@ -911,24 +914,24 @@ ALGORITHMS = {
     "noloco_streaming": _diloco(7, 2, dj.topology.random_matching(8, 4), delay=2),
     "send_less": _send_less(40, 22, False, 0.5, sent=(0, 0, TWO_BITS + AGREEMENT)),
     "send_less_different_data": _send_less(
-        30, 22, True, None, sent=(0, 0, 0, 2 * TWO_BITS + AGREEMENT)
+        30, 22, True, None, sent=(0, 0, 0, TWO_BITS + AGREEMENT + CORRECTION)
     ),
     # With a period of 5, the correction has the strength 0.89, and some drift remains.
     "send_less_weak_correction": _send_less(
         *(35, 22, True, None),
         finds_optimum=False,
-        sent=(0, 0, 0, 0, 2 * TWO_BITS + AGREEMENT),
+        sent=(0, 0, 0, 0, TWO_BITS + AGREEMENT + CORRECTION),
     ),
     "send_less_mean": _plain_mean(40, False, 0.5, sent=(0, 0, TWO_BITS + AGREEMENT)),
     "send_less_mean_different_data": _plain_mean(
-        30, True, None, sent=(0, 0, 0, 2 * TWO_BITS + AGREEMENT)
+        30, True, None, sent=(0, 0, 0, TWO_BITS + AGREEMENT + CORRECTION)
     ),
     # Nobody keeps the error of the compressed mean, which lasting differences bias.
     "send_less_streaming": _streaming(
         40, 3, False, 0.5, finds_optimum=False, sent=(FRAGMENT, 0, 0)
     ),
     "send_less_streaming_different_data": _streaming(
-        16, 3, True, None, sent=(FRAGMENT, 0, TWO_BITS)
+        16, 3, True, None, sent=(FRAGMENT, 0, CORRECTION)
     ),
     # It corrects no lasting differences of the data, and all leaves set its period.
     "send_less_flat": _flat(

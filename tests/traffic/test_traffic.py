@@ -73,10 +73,11 @@ PER_STEP = {
     "choco_sgd_top_one": (2 * 5 * 5,),
     "choco_sgd_quantize": (2 * 12,),
     "choco_sgd_cta": (2 * 5 * 8,),
-    # Compressed models and trackers.
-    "beer": (2 * 2 * 5 * 4,),
-    "beer_top_k": (2 * 2 * 5 * 8,),
-    "ef21": ((N - 1) * 5 * 8,),
+    # Compressed models and trackers, and two bits for one row and ten columns.
+    "beer": (2 * (2 * 5 * 4 + 3),),
+    "beer_top_k": (2 * (2 * 5 * 8 + 3),),
+    # The flags of the rows and columns go there and back, in parts of one byte.
+    "ef21": ((N - 1) * (5 * 8 + 2),),
     "powersgd": (ALL,),
     "local_sgd": (0, 0, 0, ALL),
     "led": (0, 0, 2 * BYTES),

@@ -1,4 +1,4 @@
-"""The rounds that DeTAG chooses by itself, also for local steps."""
+"""The rounds that DeTAG chooses by itself, also for local steps, and its weights."""
 
 import jax
 import numpy as np
@@ -73,3 +73,51 @@ def test_the_negative_curvature_that_four_local_steps_bear(
     starts = np.random.default_rng(0).standard_normal(8, "float32")
     ends = np.asarray(jax.jit(jax.vmap(run, axis_name="workers"))(starts))
     assert (abs(ends - ends.mean()) < 1e-2).all() == is_stable
+
+
+FORMS = {
+    "every_step": {"rounds": 2},
+    "phase_end": {"rounds": 2, "when": "phase_end"},
+    "local_steps": {"local_steps": 2},
+}
+
+
+def weighted_run(tx, steps):
+    """Returns the last model and state, and the mean of all tokens' targets.
+
+    The counts change in every step. One batch is padding, with a gradient of 0 / 0.
+    """
+    targets = np.float32([0, 1, 0, 4])
+    rng = np.random.default_rng(0)
+    tokens = rng.multinomial(200, [0.1, 0.1, 0.2, 0.6], steps).T.astype("float32")
+    tokens[3, 5] = 0
+
+    def run(target, counts):
+        def step(carry, count):
+            x, state = carry
+            gradient = count * (x - target) / count
+            update, state = tx.update(gradient, state, x, worker_weight=count)
+            return (x + update, state), None
+
+        return jax.lax.scan(step, (0 * target, tx.init(target)), counts)[0]
+
+    x, state = jax.jit(jax.vmap(run, axis_name="workers"))(targets, tokens)
+    return x, state, tokens.sum(1) @ targets / tokens.sum()
+
+
+@pytest.mark.usefixtures("standard_promotion")
+@pytest.mark.parametrize("optimizer", [optax.sgd, optax.adam])
+@pytest.mark.parametrize("form", FORMS)
+def test_it_finds_the_optimum_of_all_tokens(form, optimizer):
+    rate = optax.linear_schedule(0.05, 0.002, 600)
+    x, _, optimum = weighted_run(
+        dj.detag(optimizer(rate), RING(4), **FORMS[form]), 2000
+    )
+    np.testing.assert_allclose(x, optimum, atol=0.03)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_batch_of_padding_is_no_failure_for_a_guard(form):
+    optimizer = optax.apply_if_finite(optax.sgd(0.05), 3)
+    _, state, _ = weighted_run(dj.detag(optimizer, RING(4), **FORMS[form]), 10)
+    assert not optax.tree.get(state, "total_notfinite").any()

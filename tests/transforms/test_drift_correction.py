@@ -37,3 +37,12 @@ def test_a_correction_removes_its_share_of_a_lasting_difference(strength):
     found, _ = outputs(tx, grads, grads[0, 0])
     close(found[:, :3], grads[:, :3])
     close(found[:, 3:], (grads - strength * (grads - grads.mean(0)))[:, 3:])
+
+
+@pytest.mark.parametrize(
+    "build", [dj.gradient_differences, lambda x: dj.drift_correction(x, period=2)]
+)
+def test_a_compressor_without_a_true_mean_is_refused(build):
+    with pytest.raises(ValueError, match="drop divided_by"):
+        build(C.cosine_top_k(divided_by="senders"))
+    assert build(C.cosine_top_k())

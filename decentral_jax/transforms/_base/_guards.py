@@ -13,6 +13,7 @@ import optax
 
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
 from decentral_jax._collectives.inner import all_finite
+from decentral_jax._core.checks import check_weight
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._jaxpr_analysis.interpreter import Sources
 from decentral_jax.mixing import average
@@ -40,6 +41,10 @@ def guarded(
         count = len(jax.tree.leaves(updates))
         if not (count and _findings_of_guards(state)):
             return algorithm.update(updates, state, params, **extra_args)
+        if extra_args.get("worker_weight") is not None:
+            # The gradient of a batch of padding is ignored, and so is no failure.
+            weight = check_weight("worker_weight", extra_args["worker_weight"])
+            updates = _replaced_unless([weight > 0] * count, updates, 0)
         is_finite = all_finite(updates, WorkerAxis.bind_if_any(axis_name).mesh)
         updates = _replaced_unless([is_finite] * count, updates, 0)
         if alike:

@@ -11,7 +11,9 @@ from decentral_jax._core.checks import check_axis_name, check_int
 from decentral_jax._core.numbers import PyTree, advance, cast_like, wide, wide_zeros
 from decentral_jax.compression import Compressor
 from decentral_jax.compression._base import check_compressor
+from decentral_jax.compression._cosine import check_divided_by_workers
 from decentral_jax.transforms._base._checked import checked
+from decentral_jax.transforms._base._idle_rows import only, used_by_any
 from decentral_jax.transforms._base._stacks import average_compressed, first_memory
 
 __all__ = ["GradientDifferencesState", "gradient_differences"]
@@ -53,6 +55,9 @@ def gradient_differences(
     converge to the gradients once these stop changing. Each worker stores its own and
     the mean estimate, in at least float32, and the compressor's state, but no residual.
 
+    In a row or a column in which no worker has a gradient, all estimates become 0, so
+    that unused rows of an embedding table stay. That takes one bit per row and column.
+
     References:
       Richtarik, Sokolov & Fatkhullin, "EF21: A New, Simpler, Theoretically Better, and
       Practically Faster Error Feedback", NeurIPS 2021, Algorithm 2.
@@ -63,6 +68,7 @@ def gradient_differences(
       >>> tx = optax.chain(dj.gradient_differences(top), optax.adam(1e-3))
     """
     check_compressor(compressor)
+    check_divided_by_workers(compressor)
     seed = check_int("seed", seed, minimum=0)
     check_axis_name(axis_name)
 
@@ -85,6 +91,8 @@ def gradient_differences(
             return jax.tree.map(lambda x, y: x + wide(y), tree, sent)
 
         estimate, mean = add(state.estimate, own), add(state.mean, mean)
+        used = used_by_any(jax.tree.map(lambda g: g != 0, updates), axis)
+        estimate, mean = only(used, estimate), only(used, mean)
         state = GradientDifferencesState(advance(state.count), estimate, mean, memory)
         return optax.tree.cast_like(mean, updates), state
 

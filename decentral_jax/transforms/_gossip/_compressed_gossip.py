@@ -31,6 +31,7 @@ from decentral_jax.compression._base import check_codec, is_modified
 from decentral_jax.mixing import mix
 from decentral_jax.topology import Topology, check_topology
 from decentral_jax.transforms._base._checked import checked
+from decentral_jax.transforms._base._idle_rows import only, used_by_neighbors
 from decentral_jax.transforms._base._stacks import encoded_tree
 from decentral_jax.transforms._gossip._gossip import Order
 
@@ -40,6 +41,9 @@ __all__ = [
     "compressed_gossip",
     "compressed_tracking",
 ]
+
+# A span has this many steps more than news takes to cross the graph.
+SPAN_MARGIN = 8
 
 
 class CompressedGossipState(NamedTuple):
@@ -165,6 +169,10 @@ class CompressedTrackingState(NamedTuple):
     # This worker's gradient of the last step. Shaped like the parameters, in at least
     # float32.
     gradient: optax.Updates
+    # Whether this worker knows of any worker's gradient in the entry's row and column:
+    # 2 in the present span of steps, 1 in the span before it, and 0 otherwise. Shaped
+    # like the parameters, in uint8. The default is for pickles without this field.
+    heard: PyTree = ()
 
     joint = True  # the sum over workers means something
 
@@ -197,8 +205,12 @@ def compressed_tracking(
     `dj.compressed_gossip`, in this order. Give the two transformations different values
     of `seed`, so that their compressors draw different random numbers.
 
-    Each worker sends one compressed message per neighbor and step, and stores four
-    trees of the parameters' size, in at least float32.
+    In a row or a column in which no worker has had a gradient for some steps, the
+    trackers hold only errors of the compression, and `update` returns 0.
+
+    Each worker sends one compressed message per neighbor and step, with two bits per
+    row and column. It stores four trees of the parameters' size, in at least float32,
+    and one byte per parameter.
 
     References:
       Zhao et al., "BEER: Fast O(1/T) Rate for Decentralized Nonconvex Optimization with
@@ -212,19 +224,24 @@ def compressed_tracking(
       >>> tx = optax.chain(tracking, optax.sgd(0.1), gossip)
     """
     one_round = _round(topology, compressor, consensus_rate, seed, axis_name)
+    span = topology.diameter + SPAN_MARGIN
 
     def init_fn(params):
         zeros = [jax.tree.map(wide_zeros, params) for _ in range(4)]
-        return CompressedTrackingState(jnp.zeros([], jnp.int32), *zeros)
+        heard = jax.tree.map(lambda x: jnp.zeros_like(x, jnp.uint8), zeros[0])
+        return CompressedTrackingState(jnp.zeros([], jnp.int32), *zeros, heard)
 
     def update_fn(updates, state, params, *, active=None, **extra_args):
         public, away, pull = one_round(state.tracker, updates, state, active)
         gradient = jax.tree.map(wide, updates)
         change = jax.tree.map(jnp.subtract, gradient, state.gradient)
         tracker = jax.tree.map(lambda v, s, c: v + s + c, state.tracker, pull, change)
-        count = advance(state.count)
-        state = CompressedTrackingState(count, public, away, tracker, gradient)
-        return optax.tree.cast_like(tracker, updates), state
+        count = advance(state.count, span)
+        heard = _passed_on(state.heard, count % span == 0, topology, axis_name)
+        heard = jax.tree.map(lambda g, h: jnp.where(g != 0, 2, h), gradient, heard)
+        signal = only(jax.tree.map(lambda h: h > 0, heard), tracker)
+        state = CompressedTrackingState(count, public, away, tracker, gradient, heard)
+        return optax.tree.cast_like(signal, updates), state
 
     return checked(
         "compressed_tracking",
@@ -235,6 +252,25 @@ def compressed_tracking(
         active=True,
         elementwise=not (compressor.whole_model or is_modified(compressor)),
     )
+
+
+def _passed_on(
+    heard: PyTree, span_begins: jax.Array, topology: Topology, axis_name: AxisName
+) -> PyTree:
+    """Returns the field `heard` with the news of the neighbors, one step later.
+
+    News travels as fast as a tracker. It fades on all workers in the same step, so that
+    the results of `update` keep the sum of the gradients.
+    """
+    axis = WorkerAxis.bind(axis_name)
+    levels = [jax.tree.map(lambda h, i=i: h >= i, heard) for i in (2, 1)]
+    present, recent = used_by_neighbors(levels, topology, axis)
+
+    def level(is_present: jax.Array, is_recent: jax.Array) -> jax.Array:
+        older = (is_recent & ~span_begins).astype(jnp.uint8)
+        return is_present.astype(jnp.uint8) + older
+
+    return jax.tree.map(level, present, recent)
 
 
 def unpublished(arrays: PyTree, public: PyTree, like: PyTree) -> PyTree:

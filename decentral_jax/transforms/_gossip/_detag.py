@@ -55,8 +55,14 @@ from decentral_jax.transforms._base._local_optimizer import (
     OptimizerLike,
     local_optimizer,
 )
+from decentral_jax.transforms._base._worker_shares import weighted_gradients
 from decentral_jax.transforms._gossip._detag_local import tracking_with_local_steps
-from decentral_jax.transforms._gossip._leftovers import are_leftovers, without
+from decentral_jax.transforms._gossip._leftovers import (
+    are_leftovers,
+    no_peak,
+    raised_peak,
+    replaced,
+)
 
 __all__ = ["AcceleratedTrackingState", "accelerated_tracking"]
 
@@ -94,6 +100,9 @@ class AcceleratedTrackingState(NamedTuple):
     before: PyTree
     # State of the wrapped optimizer.
     inner: optax.OptState
+    # shape=(), dtype=float32: the largest magnitude in `tracker` so far, which bounds
+    # its rounding errors. The default is for pickles without this field.
+    peak: PyTree = ()
 
     joint = True  # the sum over workers means something
 
@@ -139,7 +148,7 @@ def accelerated_tracking(
 
     A worker that passes `active=False` to `update` skips the rounds of that call. This
     needs a topology without negative weights. See `dj.mix` for `active` and
-    `wire_dtype`.
+    `wire_dtype`, and `dj.detag` for `worker_weight`.
 
     References:
       Lu & De Sa, "Decentralized Learning: Theoretical Optimality and Practical
@@ -163,9 +172,14 @@ def accelerated_tracking(
         )
         gossip = (now, tuple(before)) if when == "every_step" else (None, None)
         count, opt_state = jnp.zeros([], jnp.int32), inner.init(params)
-        return AcceleratedTrackingState(count, total, last, y, *gossip, opt_state)
+        return AcceleratedTrackingState(
+            count, total, last, y, *gossip, opt_state, no_peak()
+        )
 
-    def update_fn(updates, state, params, *, active=None, **extra_args):
+    def update_fn(
+        updates, state, params, *, active=None, worker_weight=None, **extra_args
+    ):
+        updates = weighted_gradients(updates, worker_weight, axis_name)
         axis = WorkerAxis.bind(axis_name)
         is_last = axis.unvmap(state.count) % rounds == rounds - 1
         # G_k, the mean gradient of this phase.
@@ -192,25 +206,31 @@ def accelerated_tracking(
             mix = partial(in_groups, one_round) if on_cpu() else one_round
             moved, tracker = mix(z, old, state.before, likes)
 
-        def finish_phase(moved, tracker, inner_state):
+        def finish_phase(moved, tracker, inner_state, peak):
             if when == "phase_end":
                 mixed, tracker = in_groups(all_rounds, (models, tracker), likes)
                 moved = optax.tree.sub(mixed, models)
             # x_{k+1} = AG(x_k) - gamma AG(y_k)
             leftovers = are_leftovers(
-                state.previous, state.tracker, tracker, updates, wire_dtype
+                *(state.previous, state.tracker, tracker),
+                peak=peak,
+                num_workers=axis.size,
+                like=updates,
+                wire_dtype=wire_dtype,
             )
-            signal = without(leftovers, tracker)
+            signal = replaced(leftovers, state.previous, tracker)
             step, inner_state = inner.update(signal, inner_state, params, **extra_args)
             moved = jax.tree.map(lambda m, u: m + wide(u), moved, step)
             # y_{k+1} = AG(y_k) + G_k - G_{k-1}
             change = optax.tree.sub(total, state.previous)
-            return True, moved, optax.tree.add(tracker, change), inner_state
+            tracker = optax.tree.add(tracker, change)
+            return True, moved, tracker, inner_state, raised_peak(peak, tracker, axis)
 
         # XLA copies trees that change places inside a conditional. After it, with the
         # flag that it returns, it can overwrite them.
-        has_ended, moved, tracker, inner_state = axis.uniform_cond(
-            is_last, finish_phase, lambda *x: (False, *x), moved, tracker, state.inner
+        has_ended, moved, tracker, inner_state, peak = axis.uniform_cond(
+            *(is_last, finish_phase, lambda *x: (False, *x)),
+            *(moved, tracker, state.inner, state.peak),
         )
         at_end = partial(optax.tree.where, has_ended)
         new = state._replace(
@@ -219,6 +239,7 @@ def accelerated_tracking(
             previous=at_end(total, state.previous),
             tracker=tracker,
             inner=inner_state,
+            peak=peak,
         )
         if when == "every_step":
             # The next phase starts with z_0 = z_{-1}.
@@ -233,6 +254,7 @@ def accelerated_tracking(
         update_fn,
         allows_complex=True,
         active=True,
+        weighted=True,
         elementwise=True,
     )
 
@@ -270,6 +292,11 @@ def detag(
        \text{each call:} \quad & x \leftarrow x + \mathrm{optimizer}(g + c) \\
        \text{after the last:} \quad & x \leftarrow \mathrm{AG}_R(x), \qquad
        c \leftarrow c + \mathrm{AG}_R(y) - y
+
+    If the workers' batches differ in size, pass `worker_weight` to `update`, such as
+    the number of tokens. Each gradient is then multiplied by its weight, and divided by
+    the mean weight of that call, which takes an all-reduce of one number. A gradient of
+    weight 0 is ignored, even if it is NaN.
 
     Args:
       optimizer: An optax optimizer, whose schedules advance once per step. Or, for

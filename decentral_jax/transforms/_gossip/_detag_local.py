@@ -16,7 +16,13 @@ from decentral_jax._collectives.gossip import accelerated_rounds
 from decentral_jax._collectives.sequencing import in_groups
 from decentral_jax._core.numbers import PyTree, advance, wide, wide_zeros
 from decentral_jax.transforms._base._checked import checked, inner_optimizer
-from decentral_jax.transforms._gossip._leftovers import are_leftovers, without
+from decentral_jax.transforms._base._worker_shares import weighted_gradients
+from decentral_jax.transforms._gossip._leftovers import (
+    are_leftovers,
+    no_peak,
+    raised_peak,
+    replaced,
+)
 
 __all__ = ["LocalDetagState"]
 
@@ -37,6 +43,9 @@ class LocalDetagState(NamedTuple):
     tracker: optax.Updates
     # State of the wrapped optimizer.
     inner: optax.OptState
+    # shape=(), dtype=float32: the largest magnitude in `tracker` so far, which bounds
+    # its rounding errors. The default is for pickles without this field.
+    peak: PyTree = ()
 
     joint = True  # the sum over workers means something
 
@@ -56,7 +65,9 @@ def tracking_with_local_steps(
     def init_fn(params: optax.Params) -> LocalDetagState:
         correction, tracker = (jax.tree.map(wide_zeros, params) for _ in range(2))
         count = jnp.zeros([], jnp.int32)
-        return LocalDetagState(count, correction, tracker, inner.init(params))
+        return LocalDetagState(
+            count, correction, tracker, inner.init(params), no_peak()
+        )
 
     def update_fn(
         updates: optax.Updates,
@@ -64,25 +75,29 @@ def tracking_with_local_steps(
         params: optax.Params,
         *,
         active: jax.typing.ArrayLike | None = None,
+        worker_weight: jax.typing.ArrayLike | None = None,
         **extra_args: Any,
     ) -> tuple[optax.Updates, LocalDetagState]:
-        # After a phase without own gradients, the tracker is the old correction.
-        leftovers = are_leftovers(
-            updates, state.tracker, state.correction, updates, wire_dtype
-        )
+        updates = weighted_gradients(updates, worker_weight, axis_name)
+        axis = WorkerAxis.bind(axis_name)
         # The correction comes before the optimizer, so that Adam's moments are those
         # of the mean gradient.
-        corrected = jax.tree.map(
-            lambda g, c: wide(g) + c, updates, without(leftovers, state.correction)
+        corrected = jax.tree.map(lambda g, c: wide(g) + c, updates, state.correction)
+        leftovers = are_leftovers(
+            *(updates, state.tracker, corrected),
+            peak=state.peak,
+            num_workers=axis.size,
+            like=updates,
+            wire_dtype=wire_dtype,
         )
-        axis = WorkerAxis.bind(axis_name)
         begins = axis.unvmap(state.count) % local_steps == 0
         tracker = jax.tree.map(
             lambda y, g: jnp.where(begins, 0, y) + g / local_steps,
             *(state.tracker, corrected),
         )
         # A leftover has its value for the whole phase at once, and so stays one.
-        tracker = jax.tree.map(jnp.where, leftovers, state.correction, tracker)
+        tracker = jax.tree.map(jnp.where, leftovers, corrected, tracker)
+        corrected = replaced(leftovers, updates, corrected)
         # Otherwise, a GPU would keep the gradients beside the corrected ones.
         corrected, tracker = computed_before_use((corrected, tracker))
         step, inner_state = inner.update(corrected, state.inner, params, **extra_args)
@@ -104,19 +119,27 @@ def tracking_with_local_steps(
                 for new, y, x, c in zip(mixed, leaves, models, corrections, strict=True)
             ]
 
-        def finish_phase(step: PyTree, correction: PyTree) -> PyTree:
+        def finish_phase(step: PyTree, correction: PyTree, peak: jax.Array) -> PyTree:
             none = jax.tree.map(lambda _: None, params)
             others = (params, none), (none, correction), (params, updates)
-            return in_groups(mix_group, (step, tracker), *others)
+            step, correction = in_groups(mix_group, (step, tracker), *others)
+            return step, correction, raised_peak(peak, tracker, axis)
 
         count = advance(state.count, local_steps)
         branches = finish_phase, lambda *x: x
-        step, correction = axis.cond_every(
-            local_steps, count, *branches, step, state.correction, reverses=True
+        operands = step, state.correction, state.peak
+        step, correction, peak = axis.cond_every(
+            local_steps, count, *branches, *operands, reverses=True
         )
-        new = LocalDetagState(count, correction, tracker, inner_state)
+        new = LocalDetagState(count, correction, tracker, inner_state, peak)
         return optax.tree.cast_like(step, params), new
 
     return checked(
-        "detag", init_fn, update_fn, allows_complex=True, active=True, elementwise=True
+        "detag",
+        init_fn,
+        update_fn,
+        allows_complex=True,
+        active=True,
+        weighted=True,
+        elementwise=True,
     )

@@ -4,48 +4,90 @@ In exact arithmetic, the trackers of such an entry go to 0. In floating point, t
 at the mean of all earlier rounding errors, and stay there. Once its second moment has
 decayed, Adam would turn that constant into a full step, so it must not see it.
 
-The trackers keep the leftover. A worker cannot know that no other one has a gradient,
-and if it took a true one out of its tracker, the trackers' sum would be wrong for good.
+Where a tracker rests within the reach of these errors, the optimizer gets the worker's
+own gradient instead. That is 0 if the tracker holds only errors. If it holds a true,
+constant gradient of other workers, these pass theirs on, and the mean stays the same.
+So the workers need no message, and the trackers themselves do not change.
 """
+
+import functools
+from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax import lax
 
+from decentral_jax._collectives.axis import WorkerAxis
+from decentral_jax._collectives.devices import are_split
+from decentral_jax._collectives.inner import splitting_axes
 from decentral_jax._core.numbers import PyTree, sent_dtypes, wide
+from decentral_jax._core.varying import declared_equal, varying_axes
 
-# In units of the tracker's precision: the rounding errors of a million steps with
-# gradients of size 1 add up to about so much. In float32, that is 1.2e-4.
+# In units of the tracker's precision, relative to its peak: the rounding errors of a
+# million steps add up to at most about so much. In float32, that is 1.2e-4.
 LARGEST_LEFTOVER = 1024
 # In the same units, relative to its size: a tracker that changes less has come to rest.
 RESTING_CHANGE = 32
+
+
+def no_peak() -> jax.Array:
+    """Returns the peak before the first step."""
+    return jnp.zeros([], jnp.float32)
+
+
+def raised_peak(peak: Any, tracker: PyTree, axis: WorkerAxis) -> jax.Array:
+    """Returns the largest magnitude that any entry of this worker's tracker has had."""
+    leaves = jax.tree.leaves(lax.stop_gradient(tracker))
+    # Leaves of one shape share a kernel, unless they may be split in different ways.
+    groups: dict[Any, list[jax.Array]] = {}
+    for i, y in enumerate(leaves):
+        sizes = jnp.abs(y).astype(jnp.float32)
+        groups.setdefault(i if are_split() else y.shape, []).append(sizes)
+    largest = [functools.reduce(jnp.maximum, x).max(initial=0) for x in groups.values()]
+    raised = functools.reduce(jnp.maximum, largest, lax.stop_gradient(peak))
+    # Devices that share a leaf must treat it alike, and so need one peak.
+    others = varying_axes(raised) - varying_axes(peak) - set(axis.mesh)
+    shared = {name for x in leaves for name in others - varying_axes(x)}
+    if names := tuple(sorted({*splitting_axes(), *shared})):
+        raised = lax.pmax(raised, names)
+    # Along other axes of a user's map, each part or run does with its own peak.
+    return declared_equal(raised, others)
 
 
 def are_leftovers(
     gradients: PyTree,
     before: PyTree,
     after: PyTree,
-    updates: PyTree,
+    *,
+    peak: Any,
+    num_workers: int,
+    like: PyTree,
     wire_dtype: jax.typing.DTypeLike | None,
 ) -> PyTree:
-    """Returns which entries lack a gradient, and have a tiny tracker that rests.
+    """Returns the entries in which a tracker may hold nothing but rounding errors.
 
     `before` and `after` are the tracker around an exchange, which sends it in the
-    dtypes of `updates`, or in `wire_dtype`.
+    dtypes of `like`, or in `wire_dtype`.
     """
     if wire_dtype is not None:
-        updates = sent_dtypes(updates, wire_dtype)
+        like = sent_dtypes(like, wire_dtype)
 
-    def is_leftover(gradient, old, new, sent):
+    def is_leftover(gradient: jax.Array, old: jax.Array, new: jax.Array, sent: Any):
         precision = float(jnp.finfo(new.dtype).eps)
         # Trackers may swing for good between two neighboring values of the messages.
         swing = 2 * float(jnp.finfo(jnp.result_type(sent)).eps)
         size = jnp.abs(new)
         rests = jnp.abs(new - old) < max(RESTING_CHANGE * precision, swing) * size
-        return (wide(gradient) == 0) & rests & (size < LARGEST_LEFTOVER * precision)
+        reach = LARGEST_LEFTOVER * precision * jnp.asarray(peak, size.dtype)
+        # A larger gradient is balanced by those of other workers, as at the optimum.
+        is_share = jnp.abs(wide(gradient)) <= 2 * num_workers * size
+        return rests & (size < reach) & is_share
 
-    return jax.tree.map(is_leftover, gradients, before, after, updates)
+    return jax.tree.map(is_leftover, gradients, before, after, like)
 
 
-def without(leftovers: PyTree, tracker: PyTree) -> PyTree:
-    """Returns a tracker with zeros in the place of leftovers."""
-    return jax.tree.map(lambda mask, y: jnp.where(mask, 0, y), leftovers, tracker)
+def replaced(leftovers: PyTree, gradients: PyTree, tracker: PyTree) -> PyTree:
+    """Returns a tracker with the worker's own gradients in the place of leftovers."""
+    return jax.tree.map(
+        lambda mask, g, y: jnp.where(mask, wide(g), y), leftovers, gradients, tracker
+    )

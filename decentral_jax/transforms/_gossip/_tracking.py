@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from decentral_jax._collectives.axis import AxisName
+from decentral_jax._collectives.axis import AxisName, WorkerAxis
 from decentral_jax._collectives.gossip import (
     mix_differences,
 )
@@ -24,7 +24,12 @@ from decentral_jax._core.numbers import (
 from decentral_jax.topology import AnyTopology, check_topology
 from decentral_jax.transforms._base._checked import checked
 from decentral_jax.transforms._gossip._gossip import Order
-from decentral_jax.transforms._gossip._leftovers import are_leftovers, without
+from decentral_jax.transforms._gossip._leftovers import (
+    are_leftovers,
+    no_peak,
+    raised_peak,
+    replaced,
+)
 
 __all__ = ["TrackGradientsState", "track_gradients"]
 
@@ -39,6 +44,9 @@ class TrackGradientsState(NamedTuple):
     # This worker's gradient of the last step. Shaped like the parameters, in at least
     # float32.
     gradient: optax.Updates
+    # shape=(), dtype=float32: the largest magnitude in `tracker` so far, which bounds
+    # its rounding errors. The default is for pickles without this field.
+    peak: PyTree = ()
 
     joint = True  # the sum over workers means something
 
@@ -90,7 +98,8 @@ def track_gradients(
 
     def init_fn(params):
         tracker, gradient = (jax.tree.map(wide_zeros, params) for _ in range(2))
-        return TrackGradientsState(jnp.zeros([], jnp.int32), tracker, gradient)
+        count = jnp.zeros([], jnp.int32)
+        return TrackGradientsState(count, tracker, gradient, no_peak())
 
     def update_fn(updates, state, params, *, active=None, **extra_args):
         # W y, computed as y + (W - I) y, so that rounding preserves the sum.
@@ -109,9 +118,18 @@ def track_gradients(
             # The first tracker is the gradient itself, without mixing.
             tracker = optax.tree.where(state.count == 0, gradient, mixed(corrected))
         count = advance(state.count, topology.period)
-        leftovers = are_leftovers(updates, state.tracker, tracker, updates, wire_dtype)
-        state = TrackGradientsState(count, tracker, gradient)
-        return optax.tree.cast_like(without(leftovers, tracker), updates), state
+        axis = WorkerAxis.bind(axis_name)
+        leftovers = are_leftovers(
+            *(gradient, state.tracker, tracker),
+            peak=state.peak,
+            num_workers=axis.size,
+            like=updates,
+            wire_dtype=wire_dtype,
+        )
+        signal = replaced(leftovers, gradient, tracker)
+        peak = raised_peak(state.peak, tracker, axis)
+        state = TrackGradientsState(count, tracker, gradient, peak)
+        return optax.tree.cast_like(signal, updates), state
 
     return checked(
         "track_gradients",

@@ -23,7 +23,9 @@ from decentral_jax._core.numbers import (
 )
 from decentral_jax.compression import Compressor
 from decentral_jax.compression._base import check_compressor
+from decentral_jax.compression._cosine import check_divided_by_workers
 from decentral_jax.transforms._base._checked import checked
+from decentral_jax.transforms._base._idle_rows import only, used_by_any
 from decentral_jax.transforms._base._stacks import average_compressed, first_memory
 
 __all__ = ["DriftCorrectionState", "drift_correction"]
@@ -34,8 +36,7 @@ class DriftCorrectionState(NamedTuple):
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
     # Correction that this worker subtracts from each gradient. The corrections of all
-    # workers sum to 0, up to rounding, unless the compressor is `cosine_top_k` with
-    # `divided_by="senders"`. Shaped like the parameters, in at least float32.
+    # workers sum to 0, up to rounding. Shaped like the parameters, in at least float32.
     correction: optax.Updates
     # Sum of the corrected gradients since the last exchange. Shaped like the
     # parameters, in at least float32.
@@ -70,9 +71,11 @@ def drift_correction(
     Adam. Each worker stores two trees of the parameters' size, in at least float32, and
     the compressor's state.
 
+    In a row or a column in which no worker has had a gradient for a whole period, the
+    corrections become 0. That takes one bit per row and column in each exchange.
+
     Args:
-      compressor: Compressor :math:`C`, from `dj.compression`. Do not use `cosine_top_k`
-        with `divided_by="senders"`: the corrections would no longer sum to 0.
+      compressor: Compressor :math:`C`, from `dj.compression`.
       period: Number of steps between two exchanges.
       strength: Factor :math:`\kappa`, from 0 (no correction) to 1 (the full one). Lower
         it if the gradients change so much within a period that training is unstable.
@@ -90,6 +93,7 @@ def drift_correction(
       >>> tx = optax.chain(correction, dj.local_sgd(optax.adam(1e-3), period=4))
     """
     check_compressor(compressor)
+    check_divided_by_workers(compressor)
     period = check_period(period)
     strength = check_interval("strength", strength, 0.0, 1.0)
     seed = check_int("seed", seed, minimum=0)
@@ -109,12 +113,18 @@ def drift_correction(
         def renew(c, own, mean):
             return fitted(strength, c) * (c + wide(own) - wide(mean))
 
+        # Without gradients, the sum is that of the corrections, up to its rounding.
+        def has_gradient(mean, c):
+            rounding = fitted(_summed_steps, c) * float(jnp.finfo(c.dtype).eps)
+            return jnp.abs(mean + c) > rounding * jnp.abs(c)
+
         def exchange(correction, total, memory):
             means = jax.tree.map(lambda x: x / fitted(_summed_steps, x), total)
             sent = sendable(means, updates)
             key = axis.step_key(seed, state.count)
             own, mean, memory = average_compressed(compressor, key, sent, memory, axis)
-            correction = jax.tree.map(renew, correction, own, mean)
+            used = used_by_any(jax.tree.map(has_gradient, means, correction), axis)
+            correction = only(used, jax.tree.map(renew, correction, own, mean))
             return correction, optax.tree.zeros_like(total), memory
 
         def wait(*fields):
