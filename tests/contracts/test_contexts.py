@@ -126,6 +126,7 @@ def test_a_model_axis_keeps_the_types_of_a_larger_model(subject, has_biases):
     params = [jax.ShapeDtypeStruct((*sizes.values(), *x), dtype) for x in shapes]
     tx = subject.make(0.1)
 
+    @dj.mesh_axes(model="model")
     def step(params):
         state = tx.init(params)
         batch = jnp.shape(examples_of(state, 0))
