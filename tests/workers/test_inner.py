@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import re
 
 import jax
 import jax.numpy as jnp
@@ -213,7 +214,7 @@ def test_a_worker_knows_its_number_on_each_of_its_devices():
     "name", [k for k, a in ALGORITHMS.items() if not (a.variant or a.joins_leaves)]
 )
 def test_each_device_runs_the_algorithm_on_its_parts(name):
-    """Nothing is sent between the devices of one worker."""
+    """The devices of one worker exchange nothing but the peak of a tracker."""
     algorithm = ALGORITHMS[name]
     tx, sizes = algorithm.make(0.1), tuple(named(algorithm.shape).values())
     on_parts = dj.sharded(tx, SPECS)
@@ -230,7 +231,8 @@ def test_each_device_runs_the_algorithm_on_its_parts(name):
     )
     program = run.lower(*given).compile()
     for line, connected in groups(program.as_text()):
-        assert all(len({i % 2 for i in group}) == 1 for group in connected), line
+        if not re.match(r"\s*%pmax\S* = f32\[2?\]", line):
+            assert all(len({i % 2 for i in group}) == 1 for group in connected), line
     found = workers.gather(program(*given))
     one = functools.partial(train, tx, workers.axis_name)
     alone = jax.jit(nested_vmap(one, algorithm.shape, in_axes=(None, 0)))
