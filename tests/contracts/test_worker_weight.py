@@ -78,7 +78,7 @@ def test_an_algorithm_weighs_or_refuses(name):
 @pytest.mark.parametrize("name", ["DEF-A", "MLL-SGD", "local_sgd", "send_less"])
 def test_equal_weights_change_nothing(name):
     entrant = ENTRANTS[name]
-    tx = entrant.make(lambda: optax.sgd(0.1, momentum=0.9))
+    tx = entrant.make(optax.sgd(0.1, momentum=0.9))
     grads = np.random.default_rng(0).normal(size=(8, 24))
     weighted = on_workers(trainer(tx), entrant.shape)(grads, np.full((8, 24), 32))
     plain = on_workers(lambda g: trainer(tx)(g, None), entrant.shape)(grads)
@@ -88,7 +88,7 @@ def test_equal_weights_change_nothing(name):
 @pytest.mark.parametrize("name", [x for x in ENTRANTS if not ENTRANTS[x].examples])
 def test_unequal_weights_pass_the_checks_of_spmd(name):
     entrant = ENTRANTS[name]
-    tx, workers = entrant.make(lambda *_: optax.sgd(0.1)), dj.Workers(entrant.shape)
+    tx, workers = entrant.make(optax.sgd(0.1)), dj.Workers(entrant.shape)
 
     @workers.spmd
     def step(params, state, tokens):

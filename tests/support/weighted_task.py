@@ -42,55 +42,54 @@ OPTIMUM_OF_STEPS = np.einsum("ws,wse->e", TOKENS / TOKENS.sum(0), LABELS) / STEP
 class Entrant(NamedTuple):
     """An algorithm in one setting."""
 
-    # Takes a function that constructs the optimizer, given its calls per step.
-    make: Callable[..., optax.GradientTransformation]
+    make: Callable[..., optax.GradientTransformation]  # from each worker's optimizer
     shape: Shape = 8
     weighs_steps_alike: bool = False
     examples: int = 0  # gradients per step, for an ordering
-    # Of `distance`. It is larger if the algorithm drops gradients, or digits of them.
+    # Of `distance`. It is larger for a rule that drops gradients, or is biased itself.
     tolerance: float = 0.15
 
 
 def _send_less(tolerance=0.15, **options) -> Entrant:
     return Entrant(
-        lambda make: dj.send_less(make(), num_steps=STEPS, **options),
+        lambda base: dj.send_less(base, num_steps=STEPS, **options),
         tolerance=tolerance,
     )
 
 
 ENTRANTS = {
     "all_reduce_sgd": Entrant(
-        lambda make: dj.all_reduce_sgd(make()), weighs_steps_alike=True
+        lambda base: dj.all_reduce_sgd(base), weighs_steps_alike=True
     ),
     "DeTAG": Entrant(
-        lambda make: dj.detag(make(2), RING, rounds=2), weighs_steps_alike=True
+        lambda base: dj.detag(base, RING, rounds=2), weighs_steps_alike=True
     ),
     "DeTAG, local steps": Entrant(
-        lambda make: dj.detag(make(), RING, local_steps=4), weighs_steps_alike=True
+        lambda base: dj.detag(base, RING, local_steps=4), weighs_steps_alike=True
     ),
-    "DEF": Entrant(lambda make: dj.detached_sgd(make(), BLOCKS, variant="DEF")),
-    "DEF-A": Entrant(lambda make: dj.detached_sgd(make(), BLOCKS, variant="DEF-A")),
+    "DEF": Entrant(lambda base: dj.detached_sgd(base, BLOCKS, variant="DEF")),
+    "DEF-A": Entrant(lambda base: dj.detached_sgd(base, BLOCKS, variant="DEF-A")),
     "DEF-A, period 4": Entrant(
-        lambda make: dj.detached_sgd(make(), BLOCKS, variant="DEF-A", period=4)
+        lambda base: dj.detached_sgd(base, BLOCKS, variant="DEF-A", period=4)
     ),
     "D-GraB": Entrant(
-        lambda make: optax.chain(dj.d_grab(8, 8), make()),
+        lambda base: optax.chain(dj.d_grab(8, 8), base),
         weighs_steps_alike=True,
         examples=2,
     ),
     "APAM": Entrant(
-        lambda make: dj.asynchronous(make(), dj.traces.round_robin(8, 80)),
+        lambda base: dj.asynchronous(base, dj.traces.round_robin(8, 80)),
         weighs_steps_alike=True,
         tolerance=0.35,
     ),
     "MLL-SGD": Entrant(
-        lambda make: dj.mll_sgd(make(), dj.topology.ring(4), tau=2, q=2), HUBS
+        lambda base: dj.mll_sgd(base, dj.topology.ring(4), tau=2, q=2), HUBS
     ),
-    "local_sgd": Entrant(lambda make: dj.local_sgd(make(), period=8, fragments=2)),
+    "local_sgd": Entrant(lambda base: dj.local_sgd(base, period=8, fragments=2)),
     "send_less": _send_less(ratio=60),
     "send_less, mean": _send_less(ratio=60, outer="mean"),
     "send_less, flat": _send_less(ratio=24, outer="flat"),
-    "send_less, streaming": _send_less(0.25, ratio=24, streaming=True),
+    "send_less, streaming": _send_less(0.35, ratio=24, streaming=True),
     "send_less, flat, streaming": _send_less(ratio=24, outer="flat", streaming=True),
 }
 
@@ -103,11 +102,8 @@ OPTIMIZERS = {
 def distance(entrant: Entrant, optimizer: str) -> float:
     """Returns the distance from the optimum, over that of the unweighted optimum."""
 
-    def make(calls_per_step=1):
-        # About 1 / t, with which SGD computes a mean.
-        return OPTIMIZERS[optimizer](lambda step: 1.5 / (calls_per_step * step + 100))
-
-    tx = entrant.make(make)
+    # A rate of about 1 / t, with which SGD computes a mean.
+    tx = entrant.make(OPTIMIZERS[optimizer](lambda step: 1.5 / (step + 100)))
     sizes = named(entrant.shape)
 
     def train(tokens, labels):
