@@ -75,7 +75,8 @@ def main() -> None:
 
     medians = {}
     for name, rounds in times.items():
-        real, cpu = np.moveaxis(rounds[1:], -1, 0)  # each [repeats, save and restore]
+        # Each has the shape [repeats, save and restore].
+        real, cpu = np.moveaxis(np.array(rounds[1:]), -1, 0)
         medians[name] = np.median([*real.T, real.sum(1), cpu.sum(1)], axis=1)
     medians["ratio"] = medians["Checkpoints"] / medians["Orbax"]
     print_table(
