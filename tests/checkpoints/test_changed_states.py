@@ -211,12 +211,13 @@ def test_a_later_version_of_a_state_class(tmp_path, monkeypatch, caplog, name, i
     assert all(text in caplog.text for text in [*warned, "has changed"])
 
 
-@pytest.mark.parametrize("kind", NEW_FIELDS)
-def test_a_new_field_of_this_library_is_no_change(tmp_path, caplog, kind):
+@pytest.mark.parametrize("name", NEW_FIELDS)
+def test_a_new_field_of_this_library_is_no_change(tmp_path, caplog, name):
     """It does not look like a rename, either, if the user removes a field."""
-    new = NEW_FIELDS[kind]
-    fields = [name for name in kind._fields if name != new]
-    old = later(kind.__name__, *fields)(**dict.fromkeys(fields, ONES))
+    kind, (others, new) = getattr(dj.transforms, name), NEW_FIELDS[name]
+    fields = others.split()
+    assert kind._fields == (*fields, new)
+    old = later(name, *fields)(**dict.fromkeys(fields, ONES))
     old = old._replace(**{fields[0]: 2 * ONES})
     like = kind(**dict.fromkeys(kind._fields, ONES))
     with Checkpoints(tmp_path, dj.Workers(2)) as checkpoints:
