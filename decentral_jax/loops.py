@@ -140,7 +140,8 @@ def _like_parameters(carry: Carry, has_parts: bool) -> Carry:
 def _is_weight(x: Any) -> bool:
     """Returns whether an array may be, or belong to, a part of a parameter."""
     kind = jax.typeof(x)
-    return bool(kind.ndim) and jnp.issubdtype(kind.dtype, jnp.inexact)
+    is_flag = kind.dtype == jnp.uint8  # of each entry, as in `compressed_tracking`
+    return bool(kind.ndim) and (is_flag or jnp.issubdtype(kind.dtype, jnp.inexact))
 
 
 def _equal_keys(first: KeyPath, second: KeyPath) -> list[bool]:

@@ -29,7 +29,7 @@ from decentral_jax._collectives.model_axes import named_model_axes
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.varying import varying_axes
 from decentral_jax._jaxpr_analysis.jaxprs import communicates, opened
-from decentral_jax._jaxpr_analysis.on_parts import Split, part_shape, run_on_parts
+from decentral_jax.transforms._base._on_parts import Split, part_shape, run_on_parts
 from decentral_jax.transforms._base._partial_results import takes_part_for_whole
 
 
