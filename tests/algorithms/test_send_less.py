@@ -102,7 +102,8 @@ def test_the_period_is_the_shortest_that_saves_the_ratio(ratio, dtype, different
 def test_copies_in_the_state(different_data, copies, dtype):
     tx = dj.send_less(0.1, ratio=200, num_steps=1000, different_data=different_data)
     state = jax.eval_shape(tx.init, jax.ShapeDtypeStruct((30, 7), dtype))
-    arrays = [(x.shape, x.dtype) for x in jax.tree.leaves(state) if x.ndim]
+    # The weights of the batches are five numbers.
+    arrays = [(x.shape, x.dtype) for x in jax.tree.leaves(state) if x.size > 5]
     assert arrays == [((30, 7), jnp.float32)] * copies
 
 
