@@ -45,7 +45,7 @@ __all__ = ["send_less"]
 
 Outer = Literal["adaptive", "flat", "mean"]
 
-CODEC = compression.block_quantize(2, keep_zeros=True)
+CODEC = compression.block_quantize(2)
 # The outer momentum remembers this many steps, but at least this many exchanges.
 HORIZON_STEPS = 120
 HORIZON_EXCHANGES = 10
@@ -231,7 +231,7 @@ def _with_plain_mean(
 
 
 def _compressor() -> compression.Compressor:
-    return compression.bidirectional(CODEC, balance=True)
+    return compression.bidirectional(CODEC)
 
 
 def _correction(
