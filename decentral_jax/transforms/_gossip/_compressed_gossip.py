@@ -227,9 +227,12 @@ def compressed_tracking(
     span = topology.diameter + SPAN_MARGIN
 
     def init_fn(params):
-        zeros = [jax.tree.map(wide_zeros, params) for _ in range(4)]
-        heard = jax.tree.map(lambda x: jnp.zeros_like(x, jnp.uint8), zeros[0])
-        return CompressedTrackingState(jnp.zeros([], jnp.int32), *zeros, heard)
+        public, away, tracker, gradient = (
+            jax.tree.map(wide_zeros, params) for _ in range(4)
+        )
+        heard = jax.tree.map(lambda x: jnp.zeros_like(x, jnp.uint8), tracker)
+        count = jnp.zeros([], jnp.int32)
+        return CompressedTrackingState(count, public, away, tracker, gradient, heard)
 
     def update_fn(updates, state, params, *, active=None, **extra_args):
         public, away, pull = one_round(state.tracker, updates, state, active)
