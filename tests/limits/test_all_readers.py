@@ -48,7 +48,8 @@ BOUNDED = {
         "_core/numbers.py": "json.loads",
     },
     "they take pieces, and limit or drop what they collect": {
-        "checkpoints/_files.py": "file.open file.open content.read",
+        "checkpoints/_files.py": "file.open file.open file.open "
+        "content.read content.read",
         "checkpoints/_bucket.py": "files.open",
         "processes/_output.py": "os.read",
         "processes/_rendezvous.py": "connection.recv connection.recv connection.recv",
