@@ -104,9 +104,9 @@ def test_dtypes_shapes_and_weak_types_are_kept(algorithm, dtype):
     for leaf in jax.tree.leaves(carry[0]):
         assert leaf.dtype == dtype
 
-    # Counters are int32. States that are integrated over steps are float32.
+    # Counters are int32, and flags uint8. What is integrated over steps is float32.
     for node in jax.tree.leaves(carry[1], is_leaf=is_like_optax):
-        assert is_like_optax(node) or node.dtype in (jnp.int32, jnp.float32)
+        assert is_like_optax(node) or node.dtype in (jnp.int32, jnp.uint8, jnp.float32)
 
 
 @pytest.mark.slow
