@@ -2,18 +2,16 @@
 
 import tomllib
 
-import pytest
-
 from tests.support.paths import ROOT
 
-UPGRADES = tomllib.loads((ROOT / "tests/upgrades.toml").read_text("utf-8"))["upgrade"]
 
-
-@pytest.mark.quick
-@pytest.mark.parametrize("phrase", [upgrade["changelog"] for upgrade in UPGRADES])
-def test_the_changelog_has_the_step_and_the_gain(phrase):
+def test_the_changelog_and_the_list_of_breaks_agree():
+    upgrades = tomllib.loads((ROOT / "tests/upgrades.toml").read_text("utf-8"))
+    phrases = [upgrade["changelog"] for upgrade in upgrades["upgrade"]]
     lines = (ROOT / "CHANGELOG.md").read_text("utf-8").splitlines()
-    (row,) = [line for line in lines if phrase in line]
-    _, step, gain = row.strip("| ").split(" | ")
-    assert phrase in step
-    assert gain
+    rows = [line.strip("| ").split(" | ") for line in lines if line.startswith("| ")]
+    # The rows of breaks have three cells: the program, the step, and the gain.
+    breaks = [row[0] for row in rows if len(row) == 3 and row[0] != "if your program"]
+    assert len(breaks) == len(phrases)
+    for program, phrase in zip(breaks, phrases, strict=True):
+        assert program.startswith(phrase)
