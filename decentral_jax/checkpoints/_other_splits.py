@@ -48,9 +48,8 @@ def read_for_same_workers(
     sources = match(notes["step"], described, own)
     sources = [None if i in splits.restarted else x for i, x in enumerate(sources)]
     places = [*map(workers.sharding_of, leaves)]
-    new = SavedArrays(folder, notes, sources, leaves, places, axes).read(
-        range(len(leaves))
-    )
+    saved = SavedArrays(folder, notes, sources, leaves, places, axes)
+    new = saved.read(range(len(leaves)))
     if not splits.numbers:
         return new
     with jax.set_mesh(None):

@@ -164,6 +164,7 @@ def test_the_previous_checkpoint_stays_until_the_next_is_complete(
 
 def test_the_block_completes_a_save_after_ctrl_c_in_wait(tmp_path, monkeypatch):
     workers, seal, waiting = dj.Workers(2), _files.seal, threading.Event()
+    state = example_state(workers)  # first, because Ctrl-C waits after a step
 
     def interrupting(folder):
         assert waiting.wait(60)
@@ -174,7 +175,7 @@ def test_the_block_completes_a_save_after_ctrl_c_in_wait(tmp_path, monkeypatch):
 
     def program():
         with Checkpoints(tmp_path, workers) as checkpoints:
-            checkpoints.save(1, *example_state(workers))
+            checkpoints.save(1, *state)
             waiting.set()
             checkpoints.wait()
 

@@ -44,9 +44,6 @@ BOUNDED = {
     "XLA has already read the whole file, which the user's environment names": {
         "workers/_compiler_options.py": "Path(text).read_text",
     },
-    "it parses a name that the library has just written": {
-        "_core/numbers.py": "json.loads",
-    },
     "they take pieces, and limit or drop what they collect": {
         "checkpoints/_files.py": "file.open file.open file.open "
         "content.read content.read",
