@@ -85,8 +85,10 @@ def weight_prediction(
         step, inner_state = inner.update(updates, state.inner, own, **extra_args)
         step = jax.tree.map(lambda u, old: u.astype(old.dtype), step, state.lead)
         lead = jax.tree.map(lambda u: fitted(steps, u) * u, step)
-        moved = optax.tree.add(step, optax.tree.sub(lead, state.lead))
-        new = WeightPredictionState(lead, inner_state)
+        further = optax.tree.sub(lead, state.lead)
+        moved = optax.tree.add(step, further)
+        # On GPUs, XLA overwrites the old lead only with a result that depends on it.
+        new = WeightPredictionState(optax.tree.add(state.lead, further), inner_state)
         return optax.tree.cast_like(moved, params), new
 
     return checked(

@@ -26,8 +26,8 @@ from decentral_jax.transforms._base._stacks import map_leaves
 FEW_FLAGS = 256
 
 
-def used_by_any(has_gradient: PyTree, axis: WorkerAxis) -> PyTree:
-    """Returns which entries are in a row and a column in which any worker has True."""
+def used_by_any(gradients: PyTree, axis: WorkerAxis) -> PyTree:
+    """Returns which entries are in a row and a column that any worker has used."""
 
     def on_any_worker(flags: list[jax.Array]) -> list[jax.Array]:
         # An all-reduce cannot combine bits, so each worker combines one part of them.
@@ -40,7 +40,7 @@ def used_by_any(has_gradient: PyTree, axis: WorkerAxis) -> PyTree:
             for whole, own, x in zip(combined, planes, flags, strict=True)
         ]
 
-    return _spread([has_gradient], on_any_worker)[0]
+    return _spread([gradients], on_any_worker)[0]
 
 
 def used_by_neighbors(
@@ -66,15 +66,15 @@ def only(used: PyTree, tree: PyTree) -> PyTree:
 
 
 def _spread(
-    masks: list[PyTree], exchange: Callable[[list[jax.Array]], list[jax.Array]]
+    trees: list[PyTree], exchange: Callable[[list[jax.Array]], list[jax.Array]]
 ) -> list[PyTree]:
     """Exchanges flags of rows and columns, and returns where they cross."""
-    leaves, structure = jax.tree.flatten(masks)
+    leaves, structure = jax.tree.flatten(trees)
     entries = sum(x.size for x in leaves)
     if not entries:
-        return masks
-    rows = [map_leaves(_rows, tree) for tree in masks]
-    columns = [map_leaves(_columns, tree) for tree in masks]
+        return trees
+    rows = [map_leaves(_rows, tree) for tree in trees]
+    columns = [map_leaves(_columns, tree) for tree in trees]
     flags = list(zip(jax.tree.leaves(rows), jax.tree.leaves(columns), strict=True))
     if sum(x.size for x in jax.tree.leaves(flags)) > max(FEW_FLAGS, entries / 2):
         flags = [(min(pair, key=jnp.size),) for pair in flags]
@@ -86,12 +86,17 @@ def _spread(
     )
 
 
-def _rows(mask: jax.Array) -> jax.Array:
-    return mask.any(tuple(range(mask.ndim))[-1:], keepdims=True)
+def _rows(x: jax.Array) -> jax.Array:
+    return _has_nonzero(x, tuple(range(x.ndim))[-1:])
 
 
-def _columns(mask: jax.Array) -> jax.Array:
-    return mask.any(tuple(range(mask.ndim))[:-1], keepdims=True)
+def _columns(x: jax.Array) -> jax.Array:
+    return _has_nonzero(x, tuple(range(x.ndim))[:-1])
+
+
+def _has_nonzero(x: jax.Array, axes: tuple[int, ...]) -> jax.Array:
+    # For `x != 0`, XLA would fill an array with zeros, and copy it for each scatter.
+    return jnp.abs(x).astype(jnp.float32).sum(axes, keepdims=True) != 0
 
 
 def _union(planes: jax.Array) -> jax.Array:

@@ -91,7 +91,7 @@ def gradient_differences(
             return jax.tree.map(lambda x, y: x + wide(y), tree, sent)
 
         estimate, mean = add(state.estimate, own), add(state.mean, mean)
-        used = used_by_any(jax.tree.map(lambda g: g != 0, updates), axis)
+        used = used_by_any(updates, axis)
         estimate, mean = only(used, estimate), only(used, mean)
         state = GradientDifferencesState(advance(state.count), estimate, mean, memory)
         return optax.tree.cast_like(mean, updates), state

@@ -224,7 +224,9 @@ def accelerated_tracking(
             # y_{k+1} = AG(y_k) + G_k - G_{k-1}
             change = optax.tree.sub(total, state.previous)
             tracker = optax.tree.add(tracker, change)
-            return True, moved, tracker, inner_state, raised_peak(peak, tracker, axis)
+            # Of the tracker that comes in: XLA would copy the one that goes out.
+            peak = raised_peak(peak, state.tracker, axis)
+            return True, moved, tracker, inner_state, peak
 
         # XLA copies trees that change places inside a conditional. After it, with the
         # flag that it returns, it can overwrite them.
