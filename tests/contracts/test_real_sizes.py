@@ -71,7 +71,11 @@ def test_the_others_take_it_or_name_a_remedy(name):
     try:
         found = [*overflowing(traced(algorithm.make(0.1), sizes, STACKED, "float32"))]
     except ValueError as error:
-        found = [] if "split it into several leaves" in str(error) else [error]
+        is_joined = getattr(algorithm.arguments.get("compressor"), "whole_model", False)
+        remedy = (
+            "drop whole_model=True" if is_joined else "split it into several leaves"
+        )
+        found = [] if remedy in str(error) else [error]
     assert not found
 
 

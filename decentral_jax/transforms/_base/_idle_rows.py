@@ -102,7 +102,7 @@ def _has_nonzero(x: jax.Array, axes: tuple[int, ...]) -> jax.Array:
 def _union(planes: jax.Array) -> jax.Array:
     """Returns the bitwise or of rows, by reductions that XLA can split over devices."""
     bits = (1 << np.arange(8)).astype(np.uint8).reshape(8, 1, 1)
-    return (planes & bits).max(1).sum(0, dtype=jnp.uint8)
+    return (planes[None] & bits).max(1).sum(0, dtype=jnp.uint8)
 
 
 def _packed(flags: jax.Array) -> jax.Array:
