@@ -14,7 +14,7 @@ from tests.support.stored.jobs import JOBS
 from tests.support.stored.states import as_saved, compare, restore, trainer_of
 
 
-@pytest.mark.parametrize("stored", cases("checkpoints_[12]"))
+@pytest.mark.parametrize("stored", cases("checkpoints_[1-9]"))
 def test_checkpoints(path, commit, expected):
     trainer = trainer_of(JOBS[commit][path.name])
     state, found = restore(trainer, path)

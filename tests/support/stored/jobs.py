@@ -512,6 +512,12 @@ JOBS["cdcfd4b"] = {
     "flat_streaming": with_rule("flat streaming"),
 }
 
+# Checkpoints of format 3, and the states with `peak`, `heard`, or `batch_weights`.
+JOBS["9be2e35"] = {
+    name: JOBS["cdcfd4b"][name]
+    for name in ("detag", "def_a", "d_grab", "mll_sgd", "mean_nnx", "flat_streaming")
+} | {name: JOBS["ce9a44b"][name] for name in ("dsgt", "beer", "detag_phase_end")}
+
 # The engine's master, parameters, and number of workers, by the commit.
 ENGINES: dict[str, Callable[[], tuple[Any, Any, int]]] = {
     "ce9a44b": lambda: (optax.adam(0.05), np.zeros(2, "float32"), 1),

@@ -4,7 +4,6 @@ Run it with the library of that commit, eight fake devices, and the oldest suppo
 Flax, whose pickles the later ones read. `jobs.JOBS[COMMIT]` lists the states to save.
 """
 
-import hashlib
 import json
 import logging
 import pickle
@@ -25,6 +24,7 @@ import orbax.checkpoint as ocp
 from flax import serialization
 
 import decentral_jax as dj
+from decentral_jax.checkpoints import _files
 from tests.support.stored import sites, states
 from tests.support.stored.archives import DATA
 from tests.support.stored.jobs import JOBS
@@ -38,16 +38,15 @@ READING = {"data": "array", "size": 200, "batch_size": 5, "epochs": 2, "surplus"
 
 
 def without_local_paths(folder: Path) -> None:
-    """Replaces the path that Orbax has written, and updates the file's digest."""
+    """Replaces the path that Orbax has written."""
     for file in folder.rglob("commit_success.txt"):
         words = file.read_text().split()
         file.write_text(" ".join("run" if "/" in word else word for word in words))
-        listing = file.parents[1] / "digests.json"
-        if listing.exists():
-            digests = json.loads(listing.read_text())
-            key = f"{file.parent.name}/{file.name}"
-            digests[key] = hashlib.sha256(file.read_bytes()).hexdigest()
-            listing.write_text(json.dumps(digests))
+
+
+def seal_without_local_paths(folder: Path, seal: Any = _files.seal) -> None:
+    without_local_paths(folder)
+    seal(folder)
 
 
 def store(kind: str, commit: str, entries: dict[Path, Record]) -> None:
@@ -166,6 +165,7 @@ def write_sites(folder: Path, commit: str) -> None:
 
 if __name__ == "__main__":
     logging.disable(logging.WARNING)  # of sites that stop before the end
+    _files.seal = seal_without_local_paths
     for write in write_states, write_sites:
         with tempfile.TemporaryDirectory() as folder:
             write(Path(folder), sys.argv[1])
