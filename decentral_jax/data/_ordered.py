@@ -18,7 +18,11 @@ from decentral_jax.data._examples import (
     permutation,
 )
 from decentral_jax.data._reads import note_ordered
-from decentral_jax.transforms._ordering._dealing import seed_to_read
+from decentral_jax.transforms._ordering._dealing import (
+    check_not_replaced,
+    present_note,
+    seed_to_read,
+)
 from decentral_jax.transforms._ordering._ordering import ordering_state
 from decentral_jax.workers._workers import Workers, check_workers
 
@@ -39,8 +43,8 @@ def ordered_batches(
     them. So pass twice the steps of an epoch to `dj.d_grab` as `num_examples`.
     :doc:`/papers/d_grab` has a whole program.
 
-    Call this function in all processes, with the same data. After a restore, it goes on
-    in the middle of the epoch. The few examples that fill no step are never read.
+    Call this function in all processes, with the same data. With a restored state, it
+    goes on in mid-epoch. The few examples that fill no step are never read.
     An epoch's order is known only after the previous one's last step, for which
     `dj.data.prefetch` waits.
 
@@ -111,7 +115,10 @@ def ordered_batches(
         # A restore may come between this call and the first batch.
         can_change = _is_function(opt_state) or is_optimizer(opt_state)
         now = _progress_of(opt_state, workers, count) if can_change else start
-        run_seed = seed_to_read(workers, seed, has_begun=now.epoch + now.position > 0)
+        has_begun = now.epoch + now.position > 0
+        if not has_begun:
+            check_not_replaced(workers, note)
+        run_seed = seed_to_read(workers, seed, has_begun)
         if run_seed is not None:
             remedy = (
                 "pass seed=None, with which worker i of n reads i, i + n, and so on"
@@ -121,6 +128,7 @@ def ordered_batches(
         yield from rest_of_epoch(now) if epochs is None else rest_of_run(now, epochs)
 
     start = _progress_of(opt_state, workers, count)  # A bad state is an error here.
+    note = present_note(workers)
     batches = from_present_state()
     itself = weakref.ref(batches)  # A cycle of references would keep the state alive.
     return batches

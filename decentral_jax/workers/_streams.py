@@ -20,7 +20,7 @@ from decentral_jax._core.states import is_optimizer_state
 from decentral_jax.mixing import worker_index
 
 # Parts of the names under which programs keep the arrays of `jax.random.PRNGKey`.
-KEY_NAMES = re.compile("key|rng|dropout", re.IGNORECASE)
+KEY_NAMES = re.compile("key|rng|seed|random|noise|dropout", re.IGNORECASE)
 
 
 def positions_of_streams(tree: PyTree) -> list[int]:
@@ -54,11 +54,19 @@ def own_keys(keys: list[jax.Array], axis_name: AxisName) -> list[jax.Array]:
 
 
 def _is_raw_key(x: Any, names: list[str]) -> bool:
-    """Returns whether an array is a raw key by its type, and by its names, if any."""
+    """Returns whether an array is a raw key, or raises if its names leave a doubt."""
     if jnp.result_type(x) != jnp.uint32:
         return False
-    is_named_so = not names or any(map(KEY_NAMES.search, names))
-    return is_named_so and jnp.shape(x) == jax.eval_shape(jax.random.PRNGKey, 0).shape
+    if jnp.shape(x) != jax.eval_shape(jax.random.PRNGKey, 0).shape:
+        return False
+    if names and not any(map(KEY_NAMES.search, names)):
+        raise ValueError(
+            f"tree has an array at {'.'.join(names)} that may be a raw PRNG key, of "
+            "which each worker needs its own. If it is one, create it with "
+            'jax.random.key, or put "key" into its name. If not, give it another dtype '
+            "or shape, or replicate it by itself with equal_keys=True."
+        )
+    return True
 
 
 def _belongs_to_optimizer(node: Any) -> bool:

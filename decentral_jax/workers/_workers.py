@@ -195,6 +195,8 @@ class Workers:
           ValueError: If the tree holds one worker's used state of an algorithm whose
             states belong together, such as `dj.dsgt`; or if another process passes
             arrays of different shapes or dtypes.
+          ValueError: If a pair of uint32 has a name that does not tell whether it is a
+            raw PRNG key.
         """
         check_arrays("tree", tree)
         if not isinstance(equal_keys, bool):
@@ -202,11 +204,12 @@ class Workers:
                 f"equal_keys must be True or False, got {equal_keys!r}: pass one of "
                 "these."
             )
+        streams = []
         if self.num_workers > 1:
             check_not_joint(tree)
+            streams = [] if equal_keys else positions_of_streams(tree)
         copies, structure = jax.tree.flatten(copies_of(tree, self._layout, specs))
-        streams = positions_of_streams(tree)
-        if streams and self.num_workers > 1 and not equal_keys:
+        if streams:
             fold = self.spmd(own_keys, static_argnames="axis_name")
             keys = fold([copies[i] for i in streams], axis_name=self.axis_name)
             for i, key in zip(streams, keys, strict=True):

@@ -229,3 +229,16 @@ def test_a_checkpoint_without_the_seed_continues(options, tmp_path, monkeypatch)
         patch.setattr(_ordered, "seed_to_read", lambda _, seed, has_begun: seed)
         rest = interrupted_run(tmp_path, options.get("seed"))
     np.testing.assert_array_equal(resumed_run(tmp_path, **options), rest)
+
+
+def test_batches_of_a_replaced_template_are_refused(tmp_path):
+    interrupted_run(tmp_path, seed=0)
+    workers = dj.Workers(4)
+    like = workers.replicate((VECTORS[0], dj.d_grab(6, 4).init(VECTORS[0])))
+    stale = dj.data.ordered_batches(np.arange(75), workers, 6, like[1])
+    with Checkpoints(tmp_path, workers) as checkpoints:
+        checkpoints.restore(*like)
+    with pytest.raises(ValueError, match="call it after the restore"):
+        next(stale)
+    # A new run may follow.
+    assert len(list(dj.data.ordered_batches(np.arange(75), workers, 6, like[1]))) == 3

@@ -167,7 +167,7 @@ def test_equinox(caplog):
     step, opt_state = program(SGD, eqx.filter_jit, model)
     (expected, _), plain = train(step, (model, opt_state))
     caplog.clear()
-    model, static = eqx.partition(model, eqx.is_array)
+    model, static = eqx.partition(model, eqx.is_inexact_array)
     wrap = functools.partial(workers.spmd, batch_argnames=("x", "y"))
     step, opt_state = program(dj.all_reduce_sgd(SGD), wrap, model, static)
     state, losses = train(step, workers.replicate((model, opt_state)))

@@ -69,7 +69,8 @@ TREES = {
     "stacked": (stacked_streams, 1),
     "in an algorithm": (lambda key: dj.all_reduce_sgd(own_noise(key)).init(PARAMS), 0),
     "in a chain": (lambda key: optax.chain(noisy(), own_noise(key)).init(PARAMS), 0),
-    "no keys": (lambda _: ({"counts": np.uint32([1, 2])}, np.uint32([1, 2, 3])), 0),
+    "no keys": (lambda _: ({"counts": np.int32([1, 2])}, np.uint32([1, 2, 3])), 0),
+    "a seed": (lambda key: {"seed": key}, 1),
 }
 
 
@@ -120,6 +121,13 @@ def test_a_workers_key_depends_only_on_its_index(layout):
 
 def test_keys_differ_under_jit(workers):
     assert count_different(workers, jax.jit(workers.replicate)(jax.random.key(0))) == 1
+
+
+def test_a_pair_that_may_be_a_key_is_refused(workers):
+    tree = {"k": jax.random.PRNGKey(0)}
+    with pytest.raises(ValueError, match=r"at k that may be a raw PRNG key"):
+        workers.replicate(tree)
+    assert not count_different(workers, workers.replicate(tree, equal_keys=True))
 
 
 def test_a_single_worker_draws_the_numbers_of_the_original():

@@ -20,6 +20,7 @@ class _Note(NamedTuple):
     # "read": batches have used it. "stored": a restored checkpoint has it.
     # "absent": a restored checkpoint has an order, but no note.
     origin: Literal["read", "stored", "absent"]
+    has_begun: bool = False  # whether the restored state has taken a step
 
 
 _notes = weakref.WeakKeyDictionary[object, _Note]()  # by `Workers`
@@ -33,9 +34,27 @@ def note_to_store(workers: object) -> dict[str, Seed] | None:
 
 def restore_note(workers: object, stored: dict[str, Seed] | None, state: Any) -> None:
     """Takes the note of a checkpoint, if the restored state has an order."""
-    if states_in(values(state), OrderingState):
-        absent = _Note(None, "absent")
-        _notes[workers] = _Note(stored["seed"], "stored") if stored else absent
+    for order in states_in(values(state), OrderingState):
+        counters = order.epoch, order.position
+        has_begun = any(x.addressable_data(0).any() for x in counters)
+        note = (stored["seed"], "stored") if stored else (None, "absent")
+        _notes[workers] = _Note(*note, has_begun)
+
+
+def present_note(workers: object) -> object:
+    """Returns an object that the next restore replaces, for `check_not_replaced`."""
+    return _notes.get(workers)
+
+
+def check_not_replaced(workers: object, earlier_note: object) -> None:
+    """Raises if a state that has taken no step was the template of a later restore."""
+    note = _notes.get(workers)
+    if note is not earlier_note and note and note.has_begun:
+        raise ValueError(
+            "opt_state is at the first step, but a later state has been restored since "
+            "ordered_batches was called: call it after the restore, with the restored "
+            "state."
+        )
 
 
 def seed_to_read(
