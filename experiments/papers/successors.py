@@ -204,25 +204,26 @@ def compression(options: Successors) -> Study:
         seeds=options.seeds,
     )
 
-    def variants(name, compressor):
+    def variants(name, compressor, for_ef21=None):
         # The theory of ARC-Top-K has EF21, and its authors' scripts error feedback.
         def ef21(rate):
-            return optax.chain(optax.trace(0.9), dj.ef21(rate, compressor))
+            return optax.chain(optax.trace(0.9), dj.ef21(rate, for_ef21 or compressor))
 
         def ef(rate):
             return dj.ef_sgd(optax.sgd(rate, momentum=0.9), compressor)
 
         return {f"{name}, EF21": Entry(ef21), f"{name}, EF": Entry(ef)}
 
-    # The sketch and the rows have one entry in 32 each.
-    arc_top_k = dj.compression.arc_top_k(32, rank=1)
+    # The sketch and the rows have one entry in 32 each. EF21 also sends flags for
+    # unused rows, so it gets fewer entries.
+    arc_top_k = [dj.compression.arc_top_k(ratio, rank=1) for ratio in (32, 36)]
     entries = catalog.compressed(16, source.detach, source.sgd)
     return Study(
         title=f"compression, {source.dataset}",
         setting=source.setting(shuffled=100.0),
         methods=[
             {"DEF-A": entries["DEF-A"]},
-            variants("ARC-Top-K", arc_top_k),
+            variants("ARC-Top-K", *arc_top_k),
             # Its authors compare its time with that of top-k.
             variants("top-k", dj.compression.top_k(16)),
             {"EF-SGD": entries["EF-SGD"], "CSER": entries["CSER"]},

@@ -75,7 +75,7 @@ def exchange_of_sites(
     what `Site.finish` does.
     """
     exchange = dj.adaptive_momentum(
-        dj.error_feedback(dj.compression.block_quantize(2, keep_zeros=True)),
+        dj.error_feedback(dj.compression.block_quantize(2)),
         momentum=max(0.9, 1 - period / 120),
         num_exchanges=num_steps // period,
         keep_zeros=False,

@@ -150,6 +150,8 @@ def test_whole_states_with_another_number_of_workers(tmp_path, kind, numbers):
         elif "residual" in path or ("count" in path and "rngs" not in path):
             assert not np.asarray(x).any(), path
             seen.add("fresh")
+        elif "batch_weights" in path:
+            assert not np.asarray(x).any(), path
         elif "detach" in path:
             np.testing.assert_array_equal(x, np.full(x.shape, 0.3, x.dtype), path)
         elif jnp.issubdtype(x.dtype, jnp.integer):

@@ -101,8 +101,9 @@ def test_language_model_trains_alike_on_one_and_on_eight_devices(
     # Each device of a worker holds a part of every array.
     monkeypatch.undo()
     state, ema, _ = module.create(workers(4, inner={"fsdp": 2}))
-    for x in jax.tree.leaves((state, ema)):
-        assert x.ndim == 1 or x.sharding.spec[-1] == "fsdp", x.sharding
+    for path, x in jax.tree.leaves_with_path((state, ema)):
+        is_few_numbers = x.ndim == 1 or "batch_weights" in jax.tree_util.keystr(path)
+        assert is_few_numbers or x.sharding.spec[-1] == "fsdp", x.sharding
 
 
 def test_grain_loads_the_examples_in_the_given_order():

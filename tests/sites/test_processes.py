@@ -68,12 +68,13 @@ marker = pathlib.Path(sys.argv[1]) / os.environ["CUDA_VISIBLE_DEVICES"]
 if not marker.exists():
     marker.touch()
     os.kill(os.getpid(), signal.SIGKILL)
-names = [x for x in os.environ if "COORDINATOR" in x or "DECENTRAL_JAX_P" in x]
+names = [x for x in os.environ if "COORDINATOR" in x or "DECENTRAL_JAX_PEER" in x]
+assert os.environ["DECENTRAL_JAX_NUM_PROCESSES"] == "1"
 print("result", len(names))
 """
 
 
-def test_the_launcher_starts_sites_again_and_tells_them_nothing(tmp_path, monkeypatch):
+def test_the_launcher_starts_sites_again_each_as_its_own_job(tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5")
     monkeypatch.delenv("JAX_PLATFORMS")
     script = tmp_path / "site.py"

@@ -14,7 +14,7 @@ HUBS = {"hub": 4, "worker": 2}
 SGD = optax.sgd(0.05, momentum=0.9)
 BLOCK = dj.compression.random_block(4)
 RATES = [[0.4, 0.8]] * 4
-# Each with the shape of its workers. APAM's trace ends one step early.
+# Each with the shape of its workers. APAM's trace repeats in the last step.
 PAPERS = {
     "detag": (dj.detag(SGD, dj.topology.ring(8)), 8),
     "def_a": (dj.detached_sgd(SGD, BLOCK, variant="DEF-A"), 8),

@@ -48,7 +48,7 @@ def test_idle_workers_change_nothing_but_their_statistics(paper, layout):
         assert_close(found[kind], wanted[kind])
     has_computed = np.diff(np.asarray(found["statistics"][0])[..., 0], prepend=0) != 0
     if paper == "apam":
-        assert has_computed.sum(0).tolist() == [1, 1, 1, 1, 1, 0]
+        assert has_computed.sum(0).tolist() == [1] * 6
     else:
         assert 0.4 < has_computed.mean() < 0.8
 

@@ -24,14 +24,14 @@ def read(path):
 
 @pytest.mark.slow
 def test_compare(run, capsys):
-    chosen = ["all-reduce SGD", "DeTAG", "DEF-A", "MLL-SGD", "Local SGD"]
+    chosen = ["all-reduce SGD", "DeTAG", "DEF", "DEF-A", "MLL-SGD", "Local SGD"]
     out = run("compare", *QUICK, "--algorithms", *chosen)
     for figure in ("compare", "compare_accuracy"):
         assert (out / f"{figure}.png").stat().st_size > 10_000
     rows = read(out / "compare.csv")
     names = {row["algorithm"] for row in rows}
     assert len(rows) == len(names) * 2 * 2
-    assert names == {*chosen, "DEF"}
+    assert names == set(chosen)
     seconds = {row["algorithm"]: float(row["simulated_seconds"]) for row in rows}
     # Algorithms that wait need at least 24 gradients of 20 ms on the slow worker.
     assert seconds["Local SGD"] > 0.48
