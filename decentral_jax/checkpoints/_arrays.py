@@ -61,7 +61,7 @@ def to_write(leaves: Sequence[Any], axes: int) -> list[Any]:
         if x.nbytes >= WORTHWHILE and math.prod(x.shape[:axes]) > 1
     ]
     # Comparing the arrays themselves would send them over the network. Most differ
-    # already in their largest entries, which are much cheaper than digests.
+    # already in a sample of their entries, which is much cheaper than digests.
     for summary in _largest, _digest:
         rows = jax.device_get([_summarized(summary, arrays[i], axes) for i in shared])
         shared = [
@@ -107,8 +107,9 @@ def _summarized(summary: Callable[..., Any], x: Any, axes: int) -> jax.Array | N
 
 
 def _largest(x: jax.Array, axes: int) -> jax.Array:
-    """Returns the bits of each worker's largest entry, rounded to float32."""
-    largest = x.real.max(tuple(range(axes, x.ndim))).astype(jnp.float32)
+    """Returns the bits of each worker's largest entry in a sample, as a float32."""
+    sample = x[..., :16] if x.ndim > axes else x
+    largest = sample.real.max(tuple(range(axes, x.ndim))).astype(jnp.float32)
     return lax.bitcast_convert_type(largest, jnp.uint32).reshape(-1, 1)
 
 
