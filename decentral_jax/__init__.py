@@ -20,8 +20,8 @@ The algorithms of five papers:
 - `dj.apam`: asynchronous AMSGrad, for workers of different speeds.
 - `dj.mll_sgd`: Multi-Level Local SGD, for fast links within hubs.
 
-To keep the settings of an all-reduce, give them `dj.worker_adamw` in place of
-`optax.adamw`. `dj.compare` tries them on your own program.
+To keep the settings of an all-reduce, give DeTAG, DEF, and Multi-Level Local SGD
+`dj.worker_adamw` in place of `optax.adamw`. `dj.compare` tries them on your program.
 
 On a slow network, take the optimizer that you have tuned on one machine. For n workers,
 multiply its learning rate by the square root of n, and divide its weight decay by n.
