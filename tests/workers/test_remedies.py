@@ -61,6 +61,21 @@ def _():
     assert four().spmd(larger, static_argnames=("a", "b"))(jnp.zeros(4), 1, 2)[0] == 2
 
 
+@refusal("may be a raw PRNG key")
+def _():
+    def distinct(tree, **options):
+        (rows,) = jax.tree.leaves(four().replicate(tree, **options))
+        is_typed = jnp.issubdtype(rows.dtype, jax.dtypes.prng_key)
+        return len(np.unique(jax.random.key_data(rows) if is_typed else rows, axis=0))
+
+    raw = jax.random.PRNGKey(0)
+    yield lambda: distinct({"sampler": raw})
+    assert distinct({"sampler": jax.random.key(0)}) == 4
+    assert distinct({"sampler_key": raw}) == 4
+    assert distinct({"sampler": raw.astype(jnp.int32)}) == 1
+    assert distinct({"sampler": raw}, equal_keys=True) == 1
+
+
 @refusal("pass names from")
 def _():
     message = yield lambda: four().spmd(total, batch_argnames="x")
