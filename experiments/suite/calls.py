@@ -2,29 +2,33 @@
 
 import dataclasses
 import functools
+import itertools
 import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import jax
 import optax
 
 import decentral_jax as dj
-from experiments.suite.accum_adam import accum_adamw
-from experiments.suite.tasks import EPOCHS, Optimizer, Task
+from experiments.suite.optimizers import MOMENTUM, OPTIMIZERS, Optimizer, sgd
+from experiments.suite.tasks import EPOCHS, Task
 
-MOMENTUM = 0.9  # of SGD
-SGD_DECAY = 5e-4
-WINDOW = 4  # of AccumAdam: its authors' default, which did better than 8
-# From a schedule, the keyword `num_workers`, and the arguments of `optax.adamw`.
-AdamW = Callable[..., Optimizer]
+Rate = Any  # a scalar, which may be traced
 
 
 @dataclasses.dataclass(frozen=True)
 class Job:
-    """A task on some workers."""
+    """A task with one of its optimizers, on some workers."""
 
     task: Task
+    optimizer: str
     workers: int = 8
+
+    @property
+    def rate(self) -> float:
+        """The all-reduce's tuned learning rate."""
+        return self.task.rates[self.optimizer]
 
     @property
     def hubs(self) -> dict[str, int]:
@@ -32,173 +36,113 @@ class Job:
         size = math.isqrt(self.workers // 2)
         return {"hub": self.workers // size, "worker": size}
 
+    def schedule(self, rate: Rate) -> optax.Schedule:
+        """Returns the task's schedule with a peak rate."""
+        return self.task.schedule(rate, self.task.steps)
+
+    def clipped(self, optimizer: Optimizer) -> Optimizer:
+        """Clips the gradients first, if the task does."""
+        if not self.task.clips:
+            return optimizer
+        return optax.chain(optax.clip_by_global_norm(1.0), optimizer)
+
 
 class Call(NamedTuple):
     """An algorithm with all its settings but the all-reduce's learning rate."""
 
-    make: Callable[[Job, float], Optimizer]
+    make: Callable[[Job, Rate], Optimizer]
+    suits: Callable[[Job], bool] = lambda job: job.task.labels is None
+    is_alone: bool = False
     has_hubs: bool = False
-    orders_examples: bool = False
-    # A call that differs only in Adam, and whose runs serve for a task with SGD.
-    with_sgd: str | None = None
+    # Whether it reads a few examples in each of `EPOCHS` epochs, in two microbatches.
+    has_epochs: bool = False
 
 
-def _optax(schedule: optax.Schedule, num_workers: int, **options: Any) -> Optimizer:
-    return optax.adamw(schedule, **options)
+def plain(job: Job, rate: Rate, **changes: float) -> Optimizer:
+    """Returns the optimizer as the all-reduce has it."""
+    settings = job.task.adamw | changes
+    return job.clipped(OPTIMIZERS[job.optimizer](job.schedule(rate), **settings))
 
 
-def _accum(schedule: optax.Schedule, num_workers: int, **options: Any) -> Optimizer:
-    """Its momentum lasts as many steps as AdamW's. The same `b1` did worse."""
-    options["b1"] = options.get("b1", 0.9) ** WINDOW
-    return accum_adamw(schedule, window=WINDOW, **options)
+def all_reduce(job: Job, rate: Rate) -> Optimizer:
+    """The mean gradient in each step."""
+    return dj.all_reduce_sgd(plain(job, rate))
 
 
-def _faster(schedule: optax.Schedule, num_workers: int, **options: Any) -> Optimizer:
-    """AdamW at a higher rate, with the same weight decay per step."""
-    factor = math.sqrt(num_workers)
-    options["weight_decay"] = options.get("weight_decay", 1e-4) / factor
-    return optax.adamw(lambda step: factor * schedule(step), **options)
+def detag(job: Job, rate: Rate) -> Optimizer:
+    """DeTAG on a ring."""
+    return dj.detag(plain(job, rate), dj.topology.ring(job.workers))
 
 
-def _doubled(schedule: optax.Schedule, num_workers: int, **options: Any) -> Optimizer:
-    return optax.adamw(lambda step: 2 * schedule(step), **options)
-
-
-def _clipped(job: Job, optimizer: Optimizer) -> Optimizer:
-    if not job.task.clips:
-        return optimizer
-    return optax.chain(optax.clip_by_global_norm(1.0), optimizer)
-
-
-def _sgd(schedule: optax.Schedule, momentum: float = MOMENTUM) -> Optimizer:
-    sgd = optax.sgd(schedule, momentum, nesterov=True)
-    return optax.chain(optax.add_decayed_weights(SGD_DECAY), sgd)
-
-
-def _unclipped(job: Job, rate: float, adamw: AdamW, **changes: Any) -> Optimizer:
-    task = job.task
-    schedule = task.schedule(rate, task.steps)
-    if task.adamw is None:
-        return _sgd(schedule)
-    return adamw(schedule, **{"num_workers": job.workers, **task.adamw, **changes})
-
-
-def plain(job: Job, rate: float, adamw: AdamW = _optax, **changes: Any) -> Optimizer:
-    """Returns the task's own optimizer. Only AdamW is replaced, and gets changes."""
-    return _clipped(job, _unclipped(job, rate, adamw, **changes))
-
-
-def detag(job: Job, rate: float, adamw: AdamW, **options: Any) -> Optimizer:
-    """DeTAG with local steps on a ring."""
+def detag_with_one_round(job: Job, rate: Rate) -> Optimizer:
+    """DeTAG with fewer bytes, whose tracker so keeps some noise."""
     ring = dj.topology.ring(job.workers)
-    options.setdefault("local_steps", 2)
-    return dj.detag(plain(job, rate, adamw), ring, **options)
+    return dj.detag(dj.for_workers(plain(job, rate)), ring, rounds=1)
 
 
-def d2(job: Job, rate: float, adamw: AdamW) -> Optimizer:
-    """D2 on a ring in which a worker keeps half of its own model."""
-    return dj.d2(plain(job, rate, adamw), dj.topology.ring(job.workers).lazy(0.75))
-
-
-def gossip(job: Job, rate: float, adamw: AdamW) -> Optimizer:
-    """A step, and then the mean with both neighbors."""
-    mixing = dj.gossip(dj.topology.ring(job.workers))
-    return optax.chain(plain(job, rate, adamw), mixing)
-
-
-def send_less(
-    job: Job,
-    rate: float,
-    adamw: AdamW,
-    outer: Any = "mean",
-    ratio: int = 30,
-    different_data: bool = False,
-    **changes: float,
-) -> Optimizer:
+def send_less(job: Job, rate: Rate, **options: Any) -> Optimizer:
     """Compressed changes of the models, every few steps."""
-    optimizer = _unclipped(job, rate, adamw, **changes)
-    tx = dj.send_less(
-        optimizer,
-        ratio=ratio,
-        num_steps=job.task.steps,
-        different_data=different_data,
-        outer=outer,
-    )
-    return _clipped(job, tx)
+    return dj.send_less(plain(job, rate), num_steps=job.task.steps, **options)
 
 
-def without_momentum(job: Job, rate: float, adamw: AdamW = _optax) -> Optimizer:
-    """Returns the task's optimizer without its momentum, and with steps as long."""
-    if job.task.adamw is not None:
-        return plain(job, rate, adamw, b1=0.0)
-    schedule = job.task.schedule(rate / (1 - MOMENTUM), job.task.steps)
-    return _clipped(job, _sgd(schedule, momentum=0.0))
+def with_worker_adamw(job: Job, rate: Rate) -> Optimizer:
+    """`send_less` with the least memory."""
+    adamw = job.clipped(dj.worker_adamw(job.schedule(rate), **job.task.adamw))
+    return dj.send_less(adamw, ratio=30, num_steps=job.task.steps)
 
 
-def def_a(
-    job: Job,
-    rate: float,
-    adamw: AdamW,
-    optimizer: Callable[[Job, float, AdamW], Optimizer] = without_momentum,
-    **options: Any,
-) -> Optimizer:
+def d2(job: Job, rate: Rate) -> Optimizer:
+    """D2 on a ring in which a worker keeps half of its own model."""
+    ring = dj.topology.ring(job.workers).lazy(0.75)
+    return dj.d2(dj.for_workers(plain(job, rate)), ring)
+
+
+def gossip(job: Job, rate: Rate, graph: Callable[[int], Any]) -> Optimizer:
+    """A step, and then the mean with the neighbors."""
+    return optax.chain(dj.for_workers(plain(job, rate)), dj.gossip(graph(job.workers)))
+
+
+def without_momentum(job: Job, rate: Rate) -> Optimizer:
+    """Returns AdamW or SGD without the momentum, and with steps as long."""
+    if job.optimizer == "SGD":
+        return job.clipped(sgd(job.schedule(rate / (1 - MOMENTUM)), momentum=0.0))
+    return plain(job, rate, b1=0.0)
+
+
+def def_a(job: Job, rate: Rate) -> Optimizer:
     """DEF-A with a sixteenth. The residual takes the place of the momentum."""
-    block = dj.compression.random_block(16)
-    local = optimizer(job, rate, adamw)
-    return dj.detached_sgd(local, block, variant="DEF-A", **options)
+    local = dj.for_workers(without_momentum(job, rate))
+    return dj.detached_sgd(local, dj.compression.random_block(16), variant="DEF-A")
 
 
-def mll_sgd(job: Job, rate: float, adamw: AdamW, tau: int = 2, q: int = 2) -> Optimizer:
+def mll_sgd(job: Job, rate: Rate) -> Optimizer:
     """Multi-Level Local SGD on a ring of hubs."""
     ring = dj.topology.ring(job.hubs["hub"])
-    return dj.mll_sgd(plain(job, rate, adamw), ring, tau=tau, q=q)
+    return dj.mll_sgd(dj.for_workers(plain(job, rate)), ring, tau=2, q=2)
 
 
-def hubs(
-    job: Job, rate: float, adamw: AdamW, outer: Any = "mean", **changes: float
-) -> Optimizer:
+def hubs(job: Job, rate: Rate) -> Optimizer:
     """An all-reduce within hubs, and `send_less` every fourth step between them."""
-    optimizer = _unclipped(job, rate, adamw, num_workers=job.hubs["hub"], **changes)
-    between = dj.send_less(
-        optimizer, ratio=60, num_steps=job.task.steps, outer=outer, axis_name="hub"
-    )
-    within = dj.average_gradients(axis_name="worker")
-    return optax.chain(within, _clipped(job, between))
+    between = send_less(job, rate, ratio=60, axis_name="hub")
+    return optax.chain(dj.average_gradients(axis_name="worker"), between)
 
 
-def master(job: Job, rate: float) -> Optimizer:
+def master(job: Job, rate: Rate) -> Optimizer:
     """A master that takes n steps for one of the all-reduce, and predicts its model.
 
-    Its momenta last as many gradients as the all-reduce's, and its n steps are as long
-    as the all-reduce's one.
+    Its momentum lasts as many gradients as the all-reduce's. The workers are equally
+    fast, so in one step, all their gradients arrive.
     """
-    task, n = job.task, job.workers
-    if task.adamw is None:
-        momentum = MOMENTUM ** (1 / n)
+    n, task = job.workers, job.task
+    momentum = MOMENTUM ** (1 / n)
+    if job.optimizer == "SGD":
         rate *= (1 - momentum) / (1 - MOMENTUM) / n
-        optimizer = _sgd(task.schedule(rate, n * task.steps), momentum)
+        optimizer = sgd(task.schedule(rate, n * task.steps), momentum)
     else:
-        settings = {"b1": 0.9, "b2": 0.999, "weight_decay": 1e-4} | task.adamw
-        optimizer = optax.adamw(
-            task.schedule(rate / math.sqrt(n), n * task.steps),
-            b1=settings["b1"] ** (1 / n),
-            b2=settings["b2"] ** (1 / n),
-            weight_decay=settings["weight_decay"] / math.sqrt(n),
-        )
-    return _predicting(job, optimizer)
-
-
-def _master_of_0_7(job: Job, rate: float) -> Optimizer:
-    n = job.workers
-    longer = Job(dataclasses.replace(job.task, steps=n * job.task.steps), n)
-    return _predicting(job, _unclipped(longer, rate / 4, _optax, b1=0.9 ** (1 / n)))
-
-
-def _predicting(job: Job, optimizer: Optimizer) -> Optimizer:
-    """Simulates equally fast workers. In one step, all their gradients arrive."""
-    n = job.workers
-    ahead = dj.weight_prediction(_clipped(job, optimizer), steps=4 * (n - 1))
-    tx = dj.asynchronous(ahead, dj.traces.round_robin(n, n * job.task.steps))
+        schedule = task.schedule(rate / 4, n * task.steps)
+        optimizer = OPTIMIZERS["AdamW"](schedule, b1=momentum, **task.adamw)
+    ahead = dj.weight_prediction(job.clipped(optimizer), steps=4 * (n - 1))
+    tx = dj.asynchronous(ahead, dj.traces.round_robin(n, n * task.steps))
 
     def update(updates: Any, state: Any, params: Any = None) -> Any:
         def tick(carry: Any, _: None) -> Any:
@@ -211,71 +155,88 @@ def _predicting(job: Job, optimizer: Optimizer) -> Optimizer:
     return optax.GradientTransformation(tx.init, update)
 
 
-def d_grab(job: Job, rate: float) -> Optimizer:
+def d_grab(job: Job, rate: Rate) -> Optimizer:
     """An all-reduce whose workers order their microbatches, two in each step."""
     order = dj.d_grab(2 * (job.task.steps // EPOCHS), job.workers)
     return optax.chain(order, plain(job, rate))
 
 
-def _all_reduce_without_momentum(job: Job, rate: float) -> Optimizer:
-    return dj.all_reduce_sgd(without_momentum(job, rate))
+def diloco(job: Job, rate: Rate, period: int, bits: int = 32) -> Optimizer:
+    """DiLoCo, with the outer optimizer that did best on the seen tasks."""
+    outer = optax.sgd(*DILOCO_OUTER[period], nesterov=True)
+    exchange = None
+    if bits < 32:
+        exchange = dj.error_feedback(
+            dj.compression.bidirectional(
+                dj.compression.quantize(bits, stochastic=False)
+            )
+        )
+    return dj.diloco(plain(job, rate), period=period, outer=outer, exchange=exchange)
 
 
-def _call(
-    make: Callable[..., Optimizer],
-    adamw: AdamW,
-    with_sgd: str | None = None,
-    **settings: Any,
-) -> Call:
-    made = functools.partial(make, adamw=adamw, **settings)
-    return Call(made, has_hubs=make in (mll_sgd, hubs), with_sgd=with_sgd)
+# By the period: the outer learning rate, and the outer momentum.
+DILOCO_OUTER = {4: (1.0, 0.3), 30: (0.7, 0.6)}
 
 
-_ADAM_WITHOUT_B1 = functools.partial(plain, b1=0.0)  # SGD keeps its momentum
-_AROUND_ADAM = {
-    "DeTAG": detag,
-    "D2": d2,
-    "send_less": send_less,
-    "DEF-A": def_a,
-    "MLL-SGD": mll_sgd,
+def powersgd(job: Job, rate: Rate) -> Optimizer:
+    """PowerSGD with the lowest rank that sends at least a thirtieth of the model."""
+    shapes = [x.shape for x in jax.tree.leaves(job.task.shapes())]
+
+    def sent(rank: int) -> int:
+        matrices = [(math.prod(x[:-1]), x[-1]) for x in shapes]
+        return sum(min(rank * (m + n), m * n) for m, n in matrices)
+
+    allowed = sum(map(math.prod, shapes)) / 30
+    rank = next(rank for rank in itertools.count(1) if sent(rank) >= allowed)
+    return dj.powersgd(plain(job, rate), rank=rank)
+
+
+def _any_job(job: Job) -> bool:
+    return True
+
+
+def _has_different_data(job: Job) -> bool:
+    return job.task.labels is not None
+
+
+def _has_adamw_or_sgd(job: Job) -> bool:
+    return job.optimizer in ("AdamW", "SGD")
+
+
+def _is_usual(job: Job) -> bool:
+    return _has_adamw_or_sgd(job) and not _has_different_data(job)
+
+
+def _has_usual_adamw(job: Job) -> bool:
+    return _is_usual(job) and job.optimizer == "AdamW"
+
+
+_with = functools.partial
+BASELINES = {
+    "one worker": Call(plain, _any_job, is_alone=True),
+    "all-reduce": Call(all_reduce, _any_job),
 }
-# With `dj.worker_adamw` wherever Adam gets a worker's own gradient.
-OURS = {
-    **{name: _call(make, dj.worker_adamw) for name, make in _AROUND_ADAM.items()},
-    "gossip": _call(gossip, dj.worker_adamw),
-    "hubs": _call(hubs, dj.worker_adamw),
-    "master": Call(master),
-}
-RIVALS = {
-    "all-reduce, no momentum": Call(_all_reduce_without_momentum),
-    "DEF-A, with momentum": _call(def_a, dj.worker_adamw, optimizer=plain, detach=0.5),
-    **{f"{x}, AccumAdam": _call(make, _accum, x) for x, make in _AROUND_ADAM.items()},
-    **{
-        f"{x}, higher rate": _call(make, _faster, x) for x, make in _AROUND_ADAM.items()
-    },
-    # As the manual of version 0.7 recommends them.
-    "DeTAG, 0.7": _call(detag, _doubled, rounds=4, local_steps=4),
-    "D2, 0.7": _call(d2, _doubled, "D2"),
-    "send_less, 0.7": _call(send_less, _optax, outer="adaptive", b1=0.5),
-    "DEF-A, 0.7": _call(def_a, _doubled, optimizer=_ADAM_WITHOUT_B1, detach=0.15),
-    "MLL-SGD, 0.7": _call(mll_sgd, _optax, tau=8, q=4),
-    "hubs, 0.7": _call(hubs, _optax, outer="adaptive", b1=0.5),
-    "master, 0.7": Call(_master_of_0_7, with_sgd="master"),
-}
-D_GRAB = {"D-GraB": Call(d_grab, orders_examples=True)}
-DIFFERENT_DATA = {
-    "mean, different data": _call(send_less, dj.worker_adamw, different_data=True),
-    "adaptive, different data": _call(
-        send_less, _optax, outer="adaptive", different_data=True
+CALLS = {
+    "DeTAG": Call(detag, _any_job),
+    "DeTAG-1": Call(detag_with_one_round, _has_adamw_or_sgd),
+    "send_less-30": Call(_with(send_less, ratio=30)),
+    "send_less-200": Call(_with(send_less, ratio=200)),
+    "streaming-30": Call(_with(send_less, ratio=30, streaming=True), _is_usual),
+    "flat-200": Call(_with(send_less, ratio=200, outer="flat"), _is_usual),
+    "different-data": Call(
+        _with(send_less, ratio=30, different_data=True), _has_different_data
     ),
-}
-# The outer steps of `send_less`, each with the AdamW that it is made for.
-RULES = {
-    f"{outer}, ratio {ratio}": _call(send_less, adamw, outer=outer, ratio=ratio)
-    for ratio in (30, 200)
-    for outer, adamw in (
-        ("mean", dj.worker_adamw),
-        ("adaptive", _optax),
-        ("flat", _optax),
-    )
+    "worker_adamw": Call(with_worker_adamw, _has_usual_adamw),
+    "D2": Call(d2),
+    "ring": Call(_with(gossip, graph=dj.topology.ring)),
+    "one-peer": Call(_with(gossip, graph=dj.topology.one_peer_exponential)),
+    "DEF-A": Call(def_a, _is_usual),
+    "MLL-SGD": Call(mll_sgd, has_hubs=True),
+    "hubs": Call(hubs, _is_usual, has_hubs=True),
+    "master": Call(master, _has_adamw_or_sgd),
+    "D-GraB": Call(d_grab, _has_adamw_or_sgd, has_epochs=True),
+    # The rivals of send_less at the ratio 30.
+    "DiLoCo": Call(_with(diloco, period=30)),
+    "DiLoCo-4-bits": Call(_with(diloco, period=4, bits=4)),
+    "PowerSGD": Call(powersgd),
 }

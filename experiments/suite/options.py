@@ -2,13 +2,13 @@
 
 import dataclasses
 from pathlib import Path
-from typing import Literal
+from typing import Literal, get_args
 
 from experiments import settings
 from experiments.errors import UsageError
 
 TaskName = Literal["transformer", "ResNet", "Dirichlet", "LSTM", "VAE"]
-Group = Literal["ours", "rivals", "d-grab", "rules", "different-data", "none"]
+OptimizerName = Literal["AdamW", "SGD", "Muon", "Lion", "AdaBelief", "Adafactor"]
 
 
 @dataclasses.dataclass
@@ -19,10 +19,12 @@ class Suite(settings.RunOptions):
     """Number of seeds; each seed sets the initial model and the order of the data."""
     data_dir: Path | None = None
     """Folder with MNIST, CIFAR-10, Tiny Shakespeare, and WikiText-2."""
-    tasks: tuple[TaskName, ...] = ("transformer", "ResNet", "Dirichlet", "LSTM", "VAE")
+    tasks: tuple[TaskName, ...] = get_args(TaskName)
     """The tasks to train."""
-    calls: tuple[Group, ...] = ("ours",)
-    """Groups of calls; "rules" and "different-data" are options of send_less. One
+    optimizers: tuple[OptimizerName, ...] = get_args(OptimizerName)
+    """The optimizers. Each trains those of the tasks for which its rate is tuned."""
+    calls: tuple[str, ...] = ("DeTAG", "send_less-30")
+    """Names from experiments/suite/calls.py. Each runs on the tasks that it suits. One
     worker and an all-reduce always run."""
     factors: tuple[float, ...] = (0.25, 1.0)
     """The learning rates, as multiples of the all-reduce's tuned one."""

@@ -1,106 +1,112 @@
-"""An ordinary linen program for a task, and its call of `dj.compare`."""
+"""An ordinary linen program for a task, which any call of the suite can train."""
 
 import dataclasses
 import functools
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from flax.training import train_state
 
 import decentral_jax as dj
-from experiments.suite.calls import Call, Job, plain
-from experiments.suite.tasks import EPOCHS, Batch, Optimizer, Task, reshuffled, take
+from decentral_jax.traffic import CommunicationCosts, costs_of_step
+from experiments.suite.calls import Call, Job
+from experiments.suite.tasks import EPOCHS, Batch, Task, reshuffled, take
 
 
-class TrainState(train_state.TrainState):
-    """With the variables that are not parameters."""
+class State(NamedTuple):
+    """What a worker holds. With the rate in it, all rates share a compiled step."""
 
-    statistics: Any
+    params: Any
+    statistics: Any  # the variables that are not parameters
+    opt_state: Any
+    rate: jax.Array
 
 
-def compare(
-    job: Job, calls: Mapping[str, Call], rates: Sequence[float], seeds: int
-) -> dj.comparison.Comparison:
-    """Runs some calls, which must all have hubs or none, and all order or none."""
-    task, (first, *_) = job.task, [*calls.values(), Call(plain)]
-    batches, step = functools.partial(task.batches, job.workers), train_step
-    if first.orders_examples:
-        batches, step = _in_epochs(job)
-    return dj.compare(
-        _init(task),
-        step,
-        batches,
-        functools.partial(_held_out_loss, task),
-        workers=dj.Workers(job.hubs if first.has_hubs else job.workers),
-        optimizer=functools.partial(plain, job),
-        methods={x: functools.partial(call.make, job) for x, call in calls.items()},
-        rates=rates,
-        steps=task.steps,
-        seeds=seeds,
-        evaluations=1,
+class Result(NamedTuple):
+    """The runs of one call."""
+
+    losses: np.ndarray  # shape=(rates, seeds): on held-out data, at the end
+    # Models that a worker sends per step. Of hubs, only what leaves them counts.
+    sent: float
+
+
+# From a worker's state and batch to its gradient and its new statistics.
+Gradient = Callable[[State, Batch], tuple[Any, Any]]
+
+
+def train(job: Job, call: Call, rates: Sequence[float], seeds: int) -> Result:
+    """Trains with each rate and each seed."""
+    task = job.task
+    sizes = job.hubs if call.has_hubs else {"workers": job.workers}
+    workers = dj.Workers(1 if call.is_alone else sizes)
+    batches: Callable[[int], Iterator[Batch]] = functools.partial(
+        task.batches, job.workers
     )
+    gradient: Gradient = functools.partial(_gradient, task)
+    if call.has_epochs:
+        batches, gradient = _in_epochs(job)
+
+    def start(rate: float, seed: int) -> State:
+        params, statistics = task.start(seed)
+        opt_state = jax.jit(call.make(job, rate).init)(params)
+        return State(params, statistics, opt_state, jnp.float32(rate))
+
+    def step(state: State, batch: Batch) -> State:
+        grads, statistics = gradient(state, batch)
+        tx = call.make(job, state.rate)
+        updates, opt_state = tx.update(grads, state.opt_state, state.params)
+        params = optax.apply_updates(state.params, updates)
+        return State(params, statistics, opt_state, state.rate)
+
+    compiled = workers.spmd(step, donate_argnums=0, batch_argnames="batch")
+    losses = np.zeros((len(rates), seeds))
+    for i, seed in np.ndindex(losses.shape):
+        state = workers.replicate(start(rates[i], seed))
+        for count, batch in enumerate(itertools.islice(batches(seed), task.steps)):
+            if call.is_alone:  # It draws from the shards of all workers.
+                batch = take(batch, slice(count % job.workers, None, job.workers))
+            state = compiled(state, batch)
+        losses[i, seed] = _held_out_loss(task.model, task.test, workers.model(state))
+
+    part = take(next(batches(0)), slice(None, None, job.workers))
+    costs = costs_of_step(
+        step, start(rates[0], 0), part, task.steps, workers.sizes, workers.inner
+    )
+    sent = CommunicationCosts(tuple(costs), period=None).bytes_by_axis
+    model_bytes = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(task.shapes()))
+    return Result(losses, sent.get("hub", sum(sent.values())) / model_bytes)
 
 
-def shapes(task: Task) -> Any:
-    """Returns the shapes and dtypes of a task's parameters."""
-    return jax.eval_shape(lambda: _init(task)(optax.identity(), 0).params)
-
-
-def _init(task: Task) -> Callable[[Optimizer, int], TrainState]:
-    example = take(task.test, slice(1))
-    start = jax.jit(functools.partial(task.model.init, train=False))
-
-    def init(tx: Optimizer, seed: int) -> TrainState:
-        variables = start(jax.random.key(seed), example)
-        params = variables.pop("params")
-        return TrainState.create(
-            apply_fn=task.model.apply, params=params, statistics=variables, tx=tx
-        )
-
-    return init
-
-
-def _gradient(state: TrainState, batch: Batch) -> tuple[Any, Any]:
-    """Returns the gradient, and the new statistics."""
-
+def _gradient(task: Task, state: State, batch: Batch) -> tuple[Any, Any]:
     def loss(params: Any) -> Any:
         variables = {"params": params, **state.statistics}
-        return state.apply_fn(variables, batch, train=True, mutable=["batch_stats"])
+        return task.model.apply(variables, batch, train=True, mutable=["batch_stats"])
 
     gradient = jax.grad(loss, has_aux=True)
     # Only the ResNet has statistics, and its convolutions are faster in turns.
     return (dj.in_turns(gradient) if state.statistics else gradient)(state.params)
 
 
-def train_step(state: TrainState, batch: Batch) -> TrainState:
-    """Takes one worker's step."""
-    grads, statistics = _gradient(state, batch)
-    return state.apply_gradients(grads=grads, statistics=statistics)
-
-
-def _held_out_loss(task: Task, state: TrainState) -> jax.Array:
-    return _loss(task.model, {"params": state.params, **state.statistics}, task.test)
-
-
 @functools.partial(jax.jit, static_argnums=0)
-def _loss(model: Any, variables: Any, batch: Batch) -> jax.Array:
-    return model.apply(variables, batch, train=False)
+def _held_out_loss(model: Any, batch: Batch, state: State) -> jax.Array:
+    return model.apply({"params": state.params, **state.statistics}, batch, train=False)
 
 
-def _in_epochs(job: Job) -> tuple[Callable[[int], Iterator[Batch]], Callable[..., Any]]:
-    """Returns batches and a step for so few examples that a run has `EPOCHS` epochs.
+def _in_epochs(job: Job) -> tuple[Callable[[int], Iterator[Batch]], Gradient]:
+    """Returns batches and a gradient for a run with `EPOCHS` epochs of few examples.
 
     A batch has only the numbers of examples. D-GraB replaces them by its own choice,
-    from the same shard. An example's noise is drawn once, so that it repeats, too.
+    from the same shard. It and its baselines all take two microbatches in a step. An
+    example's noise is drawn once, so that it repeats, too.
     """
     size = job.task.batch_size
     count = job.workers * size * (job.task.steps // EPOCHS)
-    one_batch = dataclasses.replace(job.task, batch_size=count).batches(1, seed=0)
-    examples = jax.tree.map(jnp.asarray, next(one_batch))
+    one_batch = dataclasses.replace(job.task, batch_size=count // job.workers)
+    examples = jax.tree.map(jnp.asarray, next(one_batch.batches(job.workers, seed=0)))
     shards = np.arange(count).reshape(job.workers, -1)
 
     def batches(seed: int) -> Iterator[np.ndarray]:
@@ -108,17 +114,20 @@ def _in_epochs(job: Job) -> tuple[Callable[[int], Iterator[Batch]], Callable[...
         orders = [reshuffled(shard, size, rng) for shard in shards]
         return map(np.concatenate, zip(*orders, strict=True))
 
-    def step(state: TrainState, rows: jax.Array) -> TrainState:
-        if not isinstance(state.opt_state[0], dj.OrderingState):  # pyright: ignore
-            return train_step(state, take(examples, rows))
-        microbatches = jnp.asarray(shards).reshape(job.workers, -1, size // 2)
+    def gradient(state: State, rows: jax.Array) -> tuple[Any, Any]:
+        is_ordered = isinstance(state.opt_state[0], dj.OrderingState)
+        microbatches = rows.reshape(2, -1)
+        if is_ordered:
+            fixed = jnp.asarray(shards).reshape(job.workers, -1, size // 2)
+            chosen = dj.next_examples(state.opt_state, 2)
+            microbatches = fixed[dj.worker_index(), chosen]
         pair = []
-        for rows in microbatches[
-            dj.worker_index(), dj.next_examples(state.opt_state, 2)
-        ]:
-            grads, statistics = _gradient(state, take(examples, rows))
-            state = state.replace(statistics=statistics)
+        for rows in microbatches:
+            grads, statistics = _gradient(job.task, state, take(examples, rows))
+            state = state._replace(statistics=statistics)
             pair.append(grads)
-        return state.apply_gradients(grads=jax.tree.map(lambda *x: jnp.stack(x), *pair))
+        stacked = jax.tree.map(lambda *x: jnp.stack(x), *pair)
+        mean = jax.tree.map(lambda x: x.mean(0), stacked)
+        return stacked if is_ordered else mean, state.statistics
 
-    return batches, step
+    return batches, gradient

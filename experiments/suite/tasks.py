@@ -2,7 +2,7 @@
 
 import dataclasses
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,9 +13,9 @@ import optax
 
 from experiments.data import images, text
 from experiments.suite import models
+from experiments.suite.optimizers import ADAMW_DECAY
 
 Batch = Any  # a pytree of NumPy arrays `[examples, ...]`
-Optimizer = optax.GradientTransformation
 
 CONTEXT = 16
 LATENTS = 16
@@ -26,22 +26,32 @@ EPOCHS = 8  # of the runs in which D-GraB competes
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Task:
-    """A program for an all-reduce. `rate` is tuned for eight workers and `steps`."""
+    """A program for an all-reduce."""
 
     model: nn.Module
     train: Batch
     test: Batch
     batch_size: int  # per worker
-    rate: float
+    # For each of its optimizers, the rate that is best for eight workers and `steps`.
+    rates: Mapping[str, float]
     # From the peak learning rate and the number of steps.
     schedule: Callable[[float, int], optax.Schedule]
-    # The arguments of AdamW, or None for SGD with Nesterov's momentum.
-    adamw: dict[str, float] | None
+    # The arguments of AdamW. Muon and Lion read the weight decay.
+    adamw: dict[str, float]
     clips: bool = False  # gradients, to the norm 1
     steps: int = 400
     labels: np.ndarray | None = None  # by which the workers' data differ, if they do
     # Draws what is random in a batch.
     augment: Callable[[Batch, np.random.Generator], Batch] = lambda batch, _: batch
+
+    def start(self, seed: int) -> tuple[Any, Any]:
+        """Returns the first parameters, and the other variables."""
+        variables = _initialized(self.model, seed, take(self.test, slice(1)))
+        return variables.pop("params"), variables
+
+    def shapes(self) -> Any:
+        """Returns the shapes and dtypes of the parameters."""
+        return jax.eval_shape(lambda: self.start(0)[0])
 
     def shards(self, num_workers: int, rng: np.random.Generator) -> list[np.ndarray]:
         """Returns the numbers of each worker's examples."""
@@ -59,6 +69,11 @@ class Task:
         ]
         for rows in zip(*orders, strict=True):
             yield self.augment(take(self.train, np.concatenate(rows)), rng)
+
+
+@functools.partial(jax.jit, static_argnums=0)
+def _initialized(model: nn.Module, seed: int, example: Batch) -> Any:
+    return model.init(jax.random.key(seed), example, train=False)
 
 
 def take(examples: Batch, rows: Any) -> Batch:
@@ -99,7 +114,8 @@ def cosine(rate: float, steps: int) -> optax.Schedule:
 
 def linear(rate: float, steps: int) -> optax.Schedule:
     """Decays to 0, without a warm-up."""
-    return optax.linear_schedule(rate, 0.0, steps)
+    shape = optax.linear_schedule(1.0, 0.0, steps)
+    return lambda step: rate * shape(step)
 
 
 def constant(rate: float, steps: int) -> optax.Schedule:
@@ -130,7 +146,7 @@ def transformer(data_dir: Path) -> Task:
         _windows(plays.tokens_train),
         _windows(plays.tokens_test)[:HELD_OUT],
         batch_size=4,
-        rate=0.016,
+        rates={"AdamW": 0.016, "Muon": 0.016, "Adafactor": 0.064},
         schedule=cosine,
         adamw={"b2": 0.99, "weight_decay": 0.1},
     )
@@ -144,9 +160,9 @@ def lstm(data_dir: Path) -> Task:
         _windows(articles.tokens_train),
         _windows(articles.tokens_test)[::16][:HELD_OUT],
         batch_size=4,
-        rate=0.064,
+        rates={"AdamW": 0.064, "Lion": 0.016, "AdaBelief": 0.032, "Adafactor": 0.128},
         schedule=linear,
-        adamw={},
+        adamw={"weight_decay": ADAMW_DECAY},
         clips=True,
     )
 
@@ -163,7 +179,7 @@ def vae(data_dir: Path) -> Task:
         mnist.x_train,
         with_noise(mnist.x_test[:HELD_OUT], np.random.default_rng(0)),
         batch_size=8,
-        rate=0.008,
+        rates={"AdamW": 0.008, "Muon": 0.016, "Lion": 0.004, "AdaBelief": 0.008},
         schedule=constant,
         adamw={"weight_decay": 0.0},
         augment=with_noise,
@@ -185,9 +201,9 @@ def resnet(data_dir: Path) -> Task:
         (cifar.x_train[:4000], cifar.y_train[:4000]),
         (cifar.x_test[:1000], cifar.y_test[:1000]),
         batch_size=8,
-        rate=0.4,
+        rates={"SGD": 0.4},
         schedule=cosine,
-        adamw=None,
+        adamw={},
         augment=shifted,
     )
 
@@ -200,7 +216,7 @@ def dirichlet(data_dir: Path) -> Task:
         (mnist.x_train, mnist.y_train),
         (mnist.x_test, mnist.y_test),
         batch_size=16,
-        rate=0.032,
+        rates={"AdamW": 0.032},
         schedule=cosine,
         adamw={"weight_decay": 0.01},
         labels=mnist.y_train,
