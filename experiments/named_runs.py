@@ -39,6 +39,9 @@ class Run(NamedTuple):
 _TRAINING = "d-grab --parts training --tasks"
 _LONGER = f"d-grab --parts training --data-dir {FOLDER} --methods D-GraB --tasks"
 _DELAY = "apam --parts delay --models"
+_DEFAULTS = "DeTAG send_less-30 send_less-200"
+_ANY_OPTIMIZER = f"{_DEFAULTS} D2 MLL-SGD DiLoCo DiLoCo-4-bits PowerSGD"
+_LARGER = f"--tasks LSTM VAE --optimizers AdamW --calls {_DEFAULTS}"
 
 
 def _claims(paper: str, *pictures: str) -> Run:
@@ -53,18 +56,15 @@ def _suite(options: str) -> Run:
 
 
 RUNS = {
-    "suite-rates": _suite("--calls none --factors 0.5 2"),
-    "suite-seen": _suite(
-        "--tasks transformer ResNet Dirichlet --calls ours rivals d-grab"
+    "suite": _suite(
+        f"--optimizers AdamW SGD --calls {_ANY_OPTIMIZER} DeTAG-1 DEF-A worker_adamw "
+        "different-data streaming-30 flat-200 hubs master D-GraB"
     ),
-    "suite-unseen": _suite("--tasks LSTM VAE --calls ours rivals d-grab"),
-    "suite-different-data": _suite("--tasks Dirichlet --calls different-data"),
-    "suite-32-workers": _suite("--tasks LSTM --workers 32"),
-    "suite-longer": _suite("--tasks LSTM --steps 4000"),
-    "suite-rules": _suite(
-        "--tasks LSTM transformer --calls rules --factors 1 --steps 400 1200 4000 "
-        "--seeds 2"
+    "suite-optimizers": _suite(
+        f"--optimizers Muon Lion AdaBelief Adafactor --calls {_ANY_OPTIMIZER}"
     ),
+    "suite-32-workers": _suite(f"{_LARGER} ring one-peer --workers 32"),
+    "suite-longer": _suite(f"{_LARGER} flat-200 --steps 4000"),
     "quality": Run(
         f"quality --data-dir {FOLDER}",
         ("quality", "causes"),

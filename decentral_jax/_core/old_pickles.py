@@ -19,6 +19,7 @@ _TRANSFORMS = """
 """.split()  # noqa: SIM905
 OLD_MODULES = [
     *(f"decentral_jax.transforms._{name}" for name in _TRANSFORMS),
+    "decentral_jax.transforms._outer_steps._changed_period",
     "decentral_jax._exchange",
     "decentral_jax._exchange.numbers",
     "decentral_jax._local_optimizer",

@@ -26,6 +26,9 @@ DEFAULTS: dict[str, Any] = {
     # Whether `count` counts the exchanges of the periodic averaging around it.
     # With other workers, that averaging then continues at its last exchange.
     "counts_exchanges": False,
+    # Whether it holds a user's optimizer, and itself only counts steps and remembers
+    # gradients. The rest of the library then treats it like a state of optax.
+    "wraps_optimizer": False,
 }
 
 # For a placeholder, `init` returns this leaf in a field whose structure depends on the

@@ -133,7 +133,7 @@ def inner_programs(eqn: Any) -> list[Any]:
     return programs
 
 
-def _with_fields(program: Any, **fields: Any) -> Any:
+def with_fields(program: Any, **fields: Any) -> Any:
     """Replaces fields of a program's jaxpr. A closed one keeps its constants."""
     jaxpr, _ = opened(program)
     new = jaxpr.replace(**fields)
@@ -157,7 +157,7 @@ def rewritten(program: Any, change: Callable[[JaxprEqn], JaxprEqn | None]) -> An
         return change(eqn.replace(params={k: inside(x) for k, x in eqn.params.items()}))
 
     eqns = map(changed, opened(program)[0].eqns)
-    return _with_fields(program, eqns=[eqn for eqn in eqns if eqn is not None])
+    return with_fields(program, eqns=[eqn for eqn in eqns if eqn is not None])
 
 
 def without_callbacks(program: Any) -> Any:
@@ -172,7 +172,7 @@ def without_callbacks(program: Any) -> Any:
 def with_results(program: Any, positions: Sequence[int]) -> Any:
     """Returns a closed jaxpr with only some of its results."""
     outvars = opened(program)[0].outvars
-    return _with_fields(program, outvars=[outvars[i] for i in positions])
+    return with_fields(program, outvars=[outvars[i] for i in positions])
 
 
 def references(atoms: Sequence[Any]) -> list[int]:

@@ -35,7 +35,7 @@ class Rule(NamedTuple):
     # agreement, but enlarged at most by this factor. With 5, a model with weight decay
     # gains a little, and one without it can end worse than on two machines.
     agreement_gain: float = 3.5
-    # With what makes up for slow workers or shortened steps, the factor is at most
+    # With what makes up for slow workers, the factor is at most
     # this. Times the momentum's largest rate, it must stay at most 1.
     largest_gain: float = 5.0
     # A parallel part that shrinks its block is multiplied by the agreement, but at
@@ -140,7 +140,6 @@ def outer_step(
     steps: float | jax.Array,
     remaining: float | jax.Array,
     stretch: float | jax.Array = 1.0,
-    shortening: jax.Array | None = None,
 ) -> tuple[jax.Array, jax.Array]:
     """Returns the next common blocks and their next momentum, which is per step.
 
@@ -154,8 +153,6 @@ def outer_step(
       remaining: Steps of the run that are still to come; may be infinite.
       stretch: `steps` divided by the mean number of steps in the changes, which is
         lower if some workers are slow.
-      shortening: Of each block, the factor by which its local steps, with their weight
-        decay, have been multiplied. Where it is below 1, the momentum undoes just that.
     """
     # Entries that nobody has changed stay out of the projection, and so do not move.
     changed = jnp.where(mean == 0, 0, params)
@@ -171,9 +168,6 @@ def outer_step(
     stretch = jnp.minimum(stretch, rule.largest_gain).astype(params.dtype)
     at_once = orthogonal + damping * parallel
     wanted = gain * orthogonal + stretch * damping * parallel
-    if shortening is not None:
-        at_once = jnp.where(shortening < 1, mean, at_once)
-        wanted = jnp.where(shortening < 1, stretch * mean / shortening, wanted)
     # Along some directions, the local steps may already have reached the lowest loss.
     # The whole of `wanted`, applied at once, would overshoot along those.
     rate = jnp.minimum(steps / rule.horizon_steps, 1 / rule.horizon_exchanges)

@@ -111,19 +111,6 @@ class Turns:
 
         return [self._padded([*map(of_unit, x)]) for x in self._groups], replace
 
-    def marked(self, marks: Sequence[bool], turn: jax.Array) -> list[jax.Array]:
-        """Returns which blocks of a fragment are in marked leaves, `[blocks, 1]`."""
-
-        def of_unit(unit: _Unit) -> jax.Array:
-            own = [marks[i] for i in unit.leaves]
-            if len(set(own)) == 1:
-                return jnp.full((unit.each, 1), own[0])
-            whole = np.repeat(own, [self._blocks[i].count for i in unit.leaves])
-            start, _ = _window(unit, turn)
-            return lax.dynamic_slice_in_dim(whole[:, None], start, unit.each)
-
-        return [self._padded([*map(of_unit, units)]) for units in self._groups]
-
     def _padded(self, parts: list[jax.Array]) -> jax.Array:
         """Joins blocks, and fills them to a multiple of the number of workers."""
         blocks = jnp.concatenate(parts)

@@ -38,5 +38,5 @@ def all_reduce_sgd(
     """
     averaging = transforms.average_gradients(wire_dtype=wire_dtype, axis_name=axis_name)
     return optax.chain(
-        averaging, local_optimizer(optimizer, alike=axis_name, alone=True)
+        averaging, local_optimizer(optimizer, axis_name, alike=True, alone=True)
     )

@@ -90,7 +90,7 @@ def ef_sgd(
         seed=seed,
         axis_name=axis_name,
     )
-    return before_feedback(local_optimizer(optimizer), feed)
+    return before_feedback(local_optimizer(optimizer, axis_name), feed)
 
 
 def sparta(
@@ -219,7 +219,7 @@ def sgd_ia(
     ratio = check_interval("ratio", ratio, 1.0, math.inf, closed="left")
     return optax.chain(
         transforms.average_gradients(axis_name=axis_name),
-        local_optimizer(optimizer, alike=axis_name),
+        local_optimizer(optimizer, axis_name, alike=True),
         transforms.iterate_averaging(1 / ratio, detach=detach),
     )
 
@@ -266,7 +266,7 @@ def cser(
         seed=seed,
         axis_name=axis_name,
     )
-    return optax.chain(local_optimizer(optimizer), reset)
+    return optax.chain(local_optimizer(optimizer, axis_name), reset)
 
 
 def ef21(
@@ -307,7 +307,7 @@ def ef21(
     differences = transforms.gradient_differences(
         compressor, seed=seed, axis_name=axis_name
     )
-    local = local_optimizer(optimizer, alike=axis_name, alone=True)
+    local = local_optimizer(optimizer, axis_name, alike=True, alone=True)
     return guarded(optax.chain(differences, local), axis_name, alike=True)
 
 
@@ -357,7 +357,7 @@ def choco_sgd(
       >>> ring, sign = dj.topology.ring(8), dj.compression.sign()
       >>> tx = dj.choco_sgd(0.1, ring, sign, consensus_rate=0.2)
     """
-    local = local_optimizer(optimizer)
+    local = local_optimizer(optimizer, axis_name)
     gossiped = transforms.compressed_gossip(
         topology,
         compressor,
@@ -409,7 +409,7 @@ def beer(
       >>> motef = optax.chain(optax.ema(0.9, debias=False), tx)
     """
     gossiped = choco_sgd(
-        local_optimizer(optimizer),
+        local_optimizer(optimizer, axis_name),
         topology,
         compressor,
         consensus_rate=consensus_rate,
@@ -462,5 +462,5 @@ def powersgd(
     feed = transforms.error_feedback(
         compression.low_rank(rank), feedback=feedback, axis_name=axis_name
     )
-    local = local_optimizer(optimizer, alike=axis_name, alone=True)
+    local = local_optimizer(optimizer, axis_name, alike=True, alone=True)
     return guarded(optax.chain(feed, local), axis_name, alike=True)

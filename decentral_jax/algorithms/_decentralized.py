@@ -57,7 +57,7 @@ def d_psgd(
       >>> plain = dj.d_psgd(0.1, dj.topology.ring(8))
       >>> adam = dj.d_psgd(optax.adam(1e-3), dj.topology.ring(8))
     """
-    local = local_optimizer(optimizer)
+    local = local_optimizer(optimizer, axis_name)
     mixing = transforms.gossip(
         topology, order=order, wire_dtype=wire_dtype, axis_name=axis_name
     )
@@ -103,7 +103,7 @@ def d2(
       >>> import decentral_jax as dj
       >>> tx = dj.d2(0.1, dj.topology.ring(8).lazy(0.75))
     """
-    local = local_optimizer(optimizer)
+    local = local_optimizer(optimizer, axis_name)
     diffusion = transforms.exact_diffusion(
         topology, period=period, order=order, wire_dtype=wire_dtype, axis_name=axis_name
     )
@@ -147,7 +147,7 @@ def dsgt(
       >>> import decentral_jax as dj
       >>> tx = dj.dsgt(0.1, dj.topology.ring(8))
     """
-    local = local_optimizer(optimizer)
+    local = local_optimizer(optimizer, axis_name)
     tracking = transforms.track_gradients(
         topology, order=order, wire_dtype=wire_dtype, axis_name=axis_name
     )
@@ -200,7 +200,7 @@ def defacto(
     averaging = len(exact_factors(topology))
     rounds = averaging if rounds is None else check_int("rounds", rounds, minimum=1)
     local = local_optimizer(
-        optimizer, calls_per_step=rounds + averaging, alike=axis_name, alone=True
+        optimizer, axis_name, calls_per_step=rounds + averaging, alike=True, alone=True
     )
     return transforms.exact_phases(local, topology, rounds=rounds, axis_name=axis_name)
 
@@ -234,7 +234,7 @@ def sgp(
       >>> import decentral_jax as dj
       >>> tx = dj.sgp(0.1, dj.topology.ring(8))
     """
-    local = local_optimizer(optimizer)
+    local = local_optimizer(optimizer, axis_name)
     return optax.chain(local, transforms.push_sum(topology, axis_name=axis_name))
 
 

@@ -80,7 +80,7 @@ def local_sgd(
         wire_dtype=wire_dtype,
         axis_name=axis_name,
     )
-    return weighing_chain(local_optimizer(optimizer), averaging)
+    return weighing_chain(local_optimizer(optimizer, axis_name), averaging)
 
 
 def scaffold(
@@ -122,7 +122,7 @@ def scaffold(
     corrected = transforms.exact_diffusion(
         None, period=period, wire_dtype=wire_dtype, axis_name=axis_name
     )
-    return optax.chain(local_optimizer(optimizer), corrected)
+    return optax.chain(local_optimizer(optimizer, axis_name), corrected)
 
 
 def k_gt(
@@ -159,7 +159,7 @@ def k_gt(
       >>> import decentral_jax as dj
       >>> tx = dj.k_gt(0.1, dj.topology.ring(8), period=10)
     """
-    local = local_optimizer(optimizer)
+    local = local_optimizer(optimizer, axis_name)
     tracking = transforms.local_tracking(
         topology, period=period, wire_dtype=wire_dtype, axis_name=axis_name
     )
@@ -219,7 +219,7 @@ def slowmo(
     )
     check_learning_rate(slow_rate, "slow_rate")
     period = check_period(period)
-    local = local_optimizer(optimizer)
+    local = local_optimizer(optimizer, axis_name)
     rate = learning_rate_of(optimizer)
     if learning_rate is not None:
         if rate is not None:
@@ -311,7 +311,7 @@ def diloco(
       ...     optax.adamw(4e-4), period=50, topology=pairs, outer=optax.sgd(0.7, 0.5))
       >>> muloco = dj.diloco(optax.contrib.muon(0.02), period=30)
     """
-    local = local_optimizer(optimizer)
+    local = local_optimizer(optimizer, axis_name)
 
     def with_outer(outer: optax.GradientTransformation) -> Optimizer:
         averaging = transforms.average_parameters(
@@ -392,7 +392,7 @@ def hl_sgd(
         worker_axis=worker_axis,
     )
     chain = weighing_chain if shares is None else optax.chain
-    return chain(local_optimizer(optimizer), levels)
+    return chain(local_optimizer(optimizer, (hub_axis, worker_axis)), levels)
 
 
 def mtgc(
@@ -433,4 +433,4 @@ def mtgc(
     corrected = transforms.multi_level_correction(
         tau=tau, q=q, hub_axis=hub_axis, worker_axis=worker_axis
     )
-    return optax.chain(local_optimizer(optimizer), corrected)
+    return optax.chain(local_optimizer(optimizer, (hub_axis, worker_axis)), corrected)

@@ -17,13 +17,19 @@ from decentral_jax._core.states import children_with_paths, state_attribute
 from decentral_jax.transforms import (
     DelayedNesterovState,
     ExchangeState,
+    ForWorkersState,
     ScaleByAmsgradState,
     ScaleByWorkerAdamState,
 )
 
 # The states of this library count rounds of the old workers, and must all start anew to
 # stay in step. These belong to plain optimizers, which exchange nothing.
-WITHOUT_ROUNDS = DelayedNesterovState, ScaleByAmsgradState, ScaleByWorkerAdamState
+WITHOUT_ROUNDS = (
+    DelayedNesterovState,
+    ForWorkersState,
+    ScaleByAmsgradState,
+    ScaleByWorkerAdamState,
+)
 
 
 @dataclasses.dataclass

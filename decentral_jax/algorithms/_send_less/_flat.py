@@ -8,17 +8,14 @@ import optax
 
 from decentral_jax import transforms
 from decentral_jax._collectives.axis import AxisName
-from decentral_jax._core.checks import check_period, check_trees, require_params
-from decentral_jax._jaxpr_analysis.overlap import mark_gradient
+from decentral_jax._core.checks import check_period
 from decentral_jax._rules.tile_fragments import Panels
 from decentral_jax._rules.turns import shortest_turns
 from decentral_jax.algorithms._send_less._period import (
     all_reduce_bytes,
-    built_from_params,
     period_for,
     too_short,
 )
-from decentral_jax.transforms._base._batch_weights import weighing_chain
 from decentral_jax.transforms._base._local_optimizer import Optimizer
 from decentral_jax.transforms._outer_steps._flat_exchange import exchanged_bytes
 from decentral_jax.transforms._outer_steps._flat_streaming import stream_flat_changes
@@ -29,52 +26,40 @@ MOST_FRAGMENTS = 100
 TOLERANCE = 1.02
 
 
-def with_flat_rule(
-    local: Optimizer,
+def flat_averaging(
+    params: optax.Params,
     ratio: float,
     num_steps: int | None,
     streaming: bool,
     axis_name: AxisName,
-) -> Optimizer:
-    """Constructs the algorithm from checked arguments."""
+) -> tuple[int, Optimizer]:
+    """Returns the period, and the transformation that follows the optimizer."""
     exchange = _in_fragments if streaming else _as_a_whole
-
-    def algorithm(params: optax.Params | None) -> Optimizer:
-        params = require_params(params, "send_less")
-        check_trees("params", params)
-        return weighing_chain(local, exchange(params, ratio, num_steps, axis_name))
-
-    built = built_from_params(algorithm)
-
-    def mark_and_update(updates, state, params=None, **extra_args):
-        mark_gradient(updates)
-        return built.update(updates, state, params, **extra_args)
-
-    return built._replace(update=mark_and_update) if streaming else built
+    return exchange(params, ratio, num_steps, axis_name)
 
 
 def _as_a_whole(
     params: optax.Params, ratio: float, num_steps: int | None, axis_name: AxisName
-) -> Optimizer:
+) -> tuple[int, Optimizer]:
     whole = all_reduce_bytes(params)
     saving = whole / exchanged_bytes(params) if whole else 1.0
     period = period_for(ratio, saving, num_steps)
     exchange = transforms.flat_exchange(
         period=period, num_steps=num_steps, axis_name=axis_name
     )
-    return transforms.average_parameters(
+    return period, transforms.average_parameters(
         period=period, exchange=exchange, axis_name=axis_name
     )
 
 
 def _in_fragments(
     params: optax.Params, ratio: float, num_steps: int | None, axis_name: AxisName
-) -> Optimizer:
+) -> tuple[int, Optimizer]:
     turns = flat_turns(params, ratio, num_steps)
     if turns is None:
         raise too_short(ratio, num_steps, lambda x: flat_turns(params, x, num_steps))
     period, fragments = turns
-    return stream_flat_changes(
+    return period, stream_flat_changes(
         period=period, fragments=fragments, num_steps=num_steps, axis_name=axis_name
     )
 

@@ -10,20 +10,6 @@ import optax
 from decentral_jax._rules.turns import entry_bits
 
 
-def built_from_params(
-    algorithm: Callable[[optax.Params | None], optax.GradientTransformationExtraArgs],
-) -> optax.GradientTransformationExtraArgs:
-    """Constructs an algorithm in each call, because the parameters set its period."""
-
-    def init_fn(params):
-        return algorithm(params).init(params)
-
-    def update_fn(updates, state, params=None, **extra_args):
-        return algorithm(params).update(updates, state, params, **extra_args)
-
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
-
-
 def all_reduce_bytes(params: optax.Params) -> float:
     """An all-reduce sends all entries twice: to be summed, and as their sum."""
     return 2 * sum(entry_bits(x) * np.size(x) for x in jax.tree.leaves(params)) / 8

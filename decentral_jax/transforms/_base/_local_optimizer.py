@@ -25,6 +25,7 @@ from decentral_jax.mixing import average
 from decentral_jax.topology import Topology, TopologySchedule
 from decentral_jax.transforms._base._guards import WAS_FINITE, as_guard_sees
 from decentral_jax.transforms._base._master_weights import with_following_masters
+from decentral_jax.transforms._base._noise import with_noise
 from decentral_jax.transforms._base._stacks import Elementwise
 from decentral_jax.transforms._base._whole_model import on_whole_model
 
@@ -56,9 +57,11 @@ LINE_SEARCHES = {
 
 def local_optimizer(
     optimizer: OptimizerLike,
+    axis_name: AxisName,
     *,
     calls_per_step: int = 1,
-    alike: AxisName | None = None,
+    noise: float | None = None,
+    alike: bool = False,
     alone: bool = False,
 ) -> Optimizer:
     """Returns the optimizer that each worker runs; a number or schedule is plain SGD.
@@ -66,10 +69,13 @@ def local_optimizer(
     If the algorithm calls `update` several times per step, a schedule counts the calls;
     those inside an optax optimizer count steps.
 
-    `alike` is the worker axis if the optimizer gets equal gradients on all workers, and
-    must take equal steps. `dj.Workers.spmd` then rejects a `value` that differs between
-    workers, if the optimizer reads it, and `obj_fn` and `grad_fn` stand for the mean
-    loss and its gradient. With `alone`, nothing else moves the parameters.
+    `noise` is the variance of its gradients, in units of that of their mean along the
+    axis. None stands for a worker's own gradients.
+
+    With `alike`, the optimizer gets equal gradients on all workers, and must take equal
+    steps. `dj.Workers.spmd` then rejects a `value` that differs between workers, if the
+    optimizer reads it, and `obj_fn` and `grad_fn` stand for the mean loss and its
+    gradient. With `alone`, nothing else moves the parameters.
     """
     inner = optax.with_extra_args_support(_as_optimizer(optimizer, calls_per_step))
     if not isinstance(inner, Elementwise):
@@ -87,14 +93,15 @@ def local_optimizer(
         updates = as_guard_sees(updates, extra_args.pop(WAS_FINITE, None))
         if extra_args.get("value") is None:
             extra_args.pop("value", None)
-        if alike is not None and callable(extra_args.get("obj_fn")):
-            average_all = functools.partial(average, axis_name=alike)
+        if alike and callable(extra_args.get("obj_fn")):
+            average_all = functools.partial(average, axis_name=axis_name)
             extra_args["obj_fn"] = with_gradients(extra_args["obj_fn"], average_all)
-        if alike is not None and callable(extra_args.get("grad_fn")):
-            extra_args["grad_fn"] = _averaged(extra_args["grad_fn"], alike)
-        update = functools.partial(inner.update, updates, state, params, **extra_args)
+        if alike and callable(extra_args.get("grad_fn")):
+            extra_args["grad_fn"] = _averaged(extra_args["grad_fn"], axis_name)
+        announced = with_noise(axis_name, 1 if alike else noise)(inner.update)
+        update = functools.partial(announced, updates, state, params, **extra_args)
         value = extra_args.get("value")
-        equal = alike is not None and isinstance(value, jax.Array)
+        equal = alike and isinstance(value, jax.Array)
         if equal and _reads_value(update, value):
             value = value_equal_on_all_workers(value)
             update = functools.partial(update, value=value)

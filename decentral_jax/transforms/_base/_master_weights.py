@@ -28,23 +28,36 @@ def with_following_masters(
 
     It raises if the steps return to a model that is no plain copy of the parameters.
     """
+    follow = master_follower(optimizer)
+
+    def update_fn(updates, state, params=None, **extra_args):
+        state = follow(updates, state, params, **extra_args)
+        return optimizer.update(updates, state, params, **extra_args)
+
+    return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)
+
+
+def master_follower(
+    optimizer: optax.GradientTransformationExtraArgs,
+) -> Callable[..., optax.OptState]:
+    """Returns a function from the arguments of `update` to the state to use in it."""
     # By the types of the arguments, so that steps outside of `jit` trace only once.
     known: dict[Any, dict[int, Any]] = {}
 
-    def update_fn(updates, state, params=None, **extra_args):
-        update = functools.partial(optimizer.update, **extra_args)
+    def follow(updates, state, params, /, **extra_args):
         leaves, structure = jax.tree.flatten(state)
         if params is None or not leaves:
-            return update(updates, state, params)
+            return state
         types = structure, *map(jax.typeof, jax.tree.leaves((state, params)))
         if types not in known:
+            update = functools.partial(optimizer.update, **extra_args)
             known[types] = _find_masters(optimizer.init, update, updates, state, params)
         starts = jax.tree.leaves(optimizer.init(params)) if known[types] else []
         for i, dtype in known[types].items():
             leaves[i] = _moved(leaves[i], starts[i], dtype)
-        return update(updates, structure.unflatten(leaves), params)
+        return structure.unflatten(leaves)
 
-    return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)
+    return follow
 
 
 def _moved(master: jax.Array, params: jax.Array, dtype: Any) -> jax.Array:

@@ -27,6 +27,7 @@ from decentral_jax._collectives.inner import (
 )
 from decentral_jax._collectives.model_axes import named_model_axes
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.states import state_attribute
 from decentral_jax._core.varying import varying_axes
 from decentral_jax._jaxpr_analysis.jaxprs import communicates, opened
 from decentral_jax.transforms._base._on_parts import Split, part_shape, run_on_parts
@@ -135,7 +136,8 @@ def _plan(init: Callable[..., Any], params: PyTree, layout: Layout) -> _Plan | N
 
 
 def _is_ours(node: object) -> bool:
-    return type(node).__module__.startswith("decentral_jax.")
+    is_defined_here = type(node).__module__.startswith("decentral_jax.")
+    return is_defined_here and not state_attribute(node, "wraps_optimizer")
 
 
 def _owner(path: KeyPath, arrays: dict[KeyPath, _Array]) -> _Array | None:

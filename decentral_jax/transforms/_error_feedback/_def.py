@@ -468,7 +468,7 @@ def detached_sgd(
         seed=seed,
         axis_name=axis_name,
     )
-    return before_feedback(local_optimizer(optimizer), feed)
+    return before_feedback(local_optimizer(optimizer, axis_name), feed)
 
 
 def before_feedback(local: Optimizer, feed: Optimizer) -> Optimizer:

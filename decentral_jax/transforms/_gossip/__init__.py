@@ -4,6 +4,7 @@ from decentral_jax.transforms._gossip import (
     _compressed_gossip,
     _detag,
     _detag_local,
+    _detag_prompt,
     _exact_phases,
     _gossip,
     _local_tracking,
@@ -15,6 +16,7 @@ from decentral_jax.transforms._gossip import (
 from decentral_jax.transforms._gossip._compressed_gossip import *
 from decentral_jax.transforms._gossip._detag import *
 from decentral_jax.transforms._gossip._detag_local import *
+from decentral_jax.transforms._gossip._detag_prompt import *
 from decentral_jax.transforms._gossip._exact_phases import *
 from decentral_jax.transforms._gossip._gossip import *
 from decentral_jax.transforms._gossip._local_tracking import *
@@ -27,6 +29,7 @@ __all__: list[str] = []
 __all__ += _compressed_gossip.__all__
 __all__ += _detag.__all__
 __all__ += _detag_local.__all__
+__all__ += _detag_prompt.__all__
 __all__ += _exact_phases.__all__
 __all__ += _gossip.__all__
 __all__ += _local_tracking.__all__

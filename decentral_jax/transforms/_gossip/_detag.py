@@ -1,7 +1,8 @@
 """DeTAG: gradient tracking with accelerated gossip.
 
-`accelerated_tracking` has the equations of a phase, and `_detag_local.py` those with
-local steps. docs/examples/papers/detag.py is the same in plain optax.
+`accelerated_tracking` has the equations of the paper's Algorithm 2, which
+docs/examples/papers/detag.py repeats in plain optax. `_detag_prompt.py` has our default
+form, and `_detag_local.py` that with local steps.
 
 The way to `ppermute`, in the folder `decentral_jax/_collectives`:
 
@@ -35,6 +36,7 @@ from decentral_jax._collectives.gossip import (
 from decentral_jax._collectives.sequencing import in_groups
 from decentral_jax._core.checks import (
     check_axis_name,
+    check_bool,
     check_choice,
     check_int,
     check_interval,
@@ -57,6 +59,10 @@ from decentral_jax.transforms._base._local_optimizer import (
 )
 from decentral_jax.transforms._base._worker_shares import weighted_gradients
 from decentral_jax.transforms._gossip._detag_local import tracking_with_local_steps
+from decentral_jax.transforms._gossip._detag_prompt import (
+    prompt_tracking,
+    quietest_mixing,
+)
 from decentral_jax.transforms._gossip._leftovers import (
     are_leftovers,
     no_peak,
@@ -265,30 +271,34 @@ def detag(
     optimizer: OptimizerLike,
     topology: Topology,
     *,
+    as_published: bool = False,
     rounds: int | None = None,
     local_steps: int | None = None,
     gossip_momentum: float | jax.Array | None = None,
-    when: When = "every_step",
+    when: When | None = None,
     wire_dtype: jax.typing.DTypeLike | None = None,
     axis_name: AxisName = "workers",
 ) -> Optimizer:
     r"""DeTAG: gossip with several rounds per step, for poorly connected graphs.
 
-    Each worker steps along its estimate of the mean gradient of all workers, and
-    gossips for several rounds per optimizer step. One optimizer step, a *phase*, takes
-    :math:`R` calls of `update`. A phase averages :math:`R` gradients per worker, and
-    mixes models and trackers in :math:`R` rounds of `dj.accelerated_mix`. The
-    parameters change only in its last call, and its gradients act at the end of the
-    next phase. See `dj.accelerated_tracking`; :doc:`/papers/detag` has the equations
-    and a whole program.
+    Each worker steps along its estimate :math:`y` of the mean gradient of all workers,
+    so any optimizer works with the settings of your all-reduce, also if the workers'
+    data differ. :math:`\mathrm{AG}_R` is :math:`R` rounds of `dj.accelerated_mix`, and
+    :math:`W` one round of `dj.mix`. With a correction :math:`c` that starts at 0, each
+    call computes
 
-    The batch is in effect :math:`R` times as large, so try a larger learning rate than
-    for `dj.dsgt`.
+    .. math::
+       y = \mathrm{AG}_R(g + c), \qquad c \leftarrow y - g, \qquad
+       x \leftarrow W \bigl(x + \mathrm{optimizer}(y)\bigr).
 
-    That is the paper's Algorithm 2. With `local_steps`, which its Appendix A.2
-    recommends, a phase has :math:`K` calls instead, and each takes a step. With a
-    correction :math:`c` that starts at 0, and the mean :math:`y` of :math:`g + c` over
-    the phase:
+    That form is ours, and sends :math:`R + 1` models per call to each neighbor. With
+    `as_published=True`, you get the paper's Algorithm 2, which sends two. There, one
+    optimizer step takes :math:`R` calls, whose gradients act one such *phase* later;
+    see `dj.accelerated_tracking`, and :doc:`/papers/detag`.
+
+    With `local_steps`, which the paper's Appendix A.2 recommends, a phase has :math:`K`
+    calls, and each takes a step. The optimizer gets a worker's own noise, so wrap it in
+    `dj.for_workers`. With the mean :math:`y` of :math:`g + c` over the phase:
 
     .. math::
        \text{each call:} \quad & x \leftarrow x + \mathrm{optimizer}(g + c) \\
@@ -306,19 +316,24 @@ def detag(
         read in the calls that step.
       topology: A static graph from `dj.topology` with a symmetric mixing matrix.
         `dj.accelerated_tracking` lists all requirements.
-      rounds: :math:`R`, the number of gossip rounds in a phase. The default is
-        :math:`\ln(n) / (6 \sqrt\delta)`, rounded up and at least 2, where
-        :math:`\delta` is `topology.spectral_gap`; or the next number with which a phase
-        brings the workers closer together. Fewer rounds can diverge at any learning
-        rate, as four do on `ring(128)`, unless you lower `gossip_momentum`.
+      as_published: Whether to run the paper's Algorithm 2.
+      rounds: :math:`R`. By default, it is the fewest with which the variance of
+        :math:`y` is at most 1.5 times that of the mean gradient: 3 on `ring(8)`, and 16
+        on `ring(32)`. With fewer, wrap the optimizer in `dj.for_workers`. In the other
+        two forms, the default is :math:`\ln(n) / (6 \sqrt\delta)`, rounded up and at
+        least 2, where :math:`\delta` is `topology.spectral_gap`; or the next number
+        with which a phase brings the workers closer together. There, fewer rounds can
+        diverge at any learning rate, as four do on `ring(128)`, unless you lower
+        `gossip_momentum`.
       local_steps: :math:`K`, the number of steps in a phase, at least 1. Only the last
-        of them communicates. With None, a phase is one step, as in Algorithm 2.
-      gossip_momentum: The momentum :math:`\eta` of these rounds, in [0, 1). By default,
-        it follows from the spectral gap, as in the paper's Algorithm 3. The paper's
-        experiments have values from 0 to 0.4.
-      when: With "every_step", each call performs one round. With "phase_end", the last
-        call of a phase performs all rounds, which needs less memory. With
-        `local_steps`, both values mean the latter.
+        of them communicates.
+      gossip_momentum: The momentum :math:`\eta` of the rounds, in [0, 1). In the other
+        two forms, the default follows from the spectral gap, as in the paper's
+        Algorithm 3. In ours, it is the multiple of a twentieth of that value, up to the
+        whole, that leaves the least variance.
+      when: When Algorithm 2 sends; without `local_steps`, passing it selects that
+        form. With "every_step", its default, each call performs one round. With
+        "phase_end", the last call of a phase performs all, which needs less memory.
       wire_dtype: Dtype to which messages are rounded, such as "bfloat16".
       axis_name: Name of the worker axis.
 
@@ -328,30 +343,54 @@ def detag(
       https://jmlr.org/papers/v24/22-0044.html.
 
     Example:
-      >>> import decentral_jax as dj
-      >>> tx = dj.detag(0.1, dj.topology.ring(8).lazy(0.5))
+      >>> import decentral_jax as dj, optax
+      >>> tx = dj.detag(optax.adamw(1e-3), dj.topology.ring(8))
+      >>> paper = dj.detag(0.1, dj.topology.ring(8).lazy(0.5), as_published=True)
     """
-    rounds = _rounds_or_default(rounds, topology)
+    if check_bool("as_published", as_published) and local_steps is not None:
+        raise ValueError(
+            "as_published=True is Algorithm 2, which has no local_steps: leave out one "
+            "of these arguments."
+        )
+    as_published = as_published or when is not None
+    when = "every_step" if when is None else when
+    gossip_round = _checked_round(
+        topology, gossip_momentum, when, wire_dtype, axis_name
+    )
     if local_steps is not None:
         tracking = tracking_with_local_steps(
-            local_optimizer(optimizer),
-            _checked_round(topology, gossip_momentum, when, wire_dtype, axis_name),
-            rounds=rounds,
+            local_optimizer(optimizer, axis_name),
+            gossip_round,
+            rounds=_rounds_or_default(rounds, topology),
             local_steps=min(check_int("local_steps", local_steps, 1), LARGEST_COUNT),
             wire_dtype=wire_dtype,
             axis_name=axis_name,
         )
-        return guarded(tracking, axis_name)
-    local = local_optimizer(optimizer, calls_per_step=rounds)
-    tracking = accelerated_tracking(
-        local,
-        topology,
-        rounds=rounds,
-        gossip_momentum=gossip_momentum,
-        when=when,
-        wire_dtype=wire_dtype,
-        axis_name=axis_name,
-    )
+    elif as_published:
+        rounds = _rounds_or_default(rounds, topology)
+        tracking = accelerated_tracking(
+            local_optimizer(optimizer, axis_name, calls_per_step=rounds),
+            topology,
+            rounds=rounds,
+            gossip_momentum=gossip_momentum,
+            when=when,
+            wire_dtype=wire_dtype,
+            axis_name=axis_name,
+        )
+    else:
+        if rounds is not None:
+            rounds = check_int("rounds", rounds, minimum=1)
+        mixing = quietest_mixing(topology, rounds, gossip_momentum)
+        if gossip_momentum is None:
+            gossip_round = accelerated_round(topology, axis_name, mixing.momentum)
+        tracking = prompt_tracking(
+            local_optimizer(optimizer, axis_name, noise=mixing.noise),
+            topology,
+            gossip_round,
+            rounds=mixing.rounds,
+            wire_dtype=wire_dtype,
+            axis_name=axis_name,
+        )
     return guarded(tracking, axis_name)
 
 

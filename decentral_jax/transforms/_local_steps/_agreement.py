@@ -1,5 +1,6 @@
 """Diagnostics: how similar the workers' changes are, and how much is still unsent."""
 
+import math
 from functools import partial
 from typing import NamedTuple
 
@@ -11,7 +12,7 @@ from decentral_jax._collectives.axis import AxisName, WorkerAxis
 from decentral_jax._collectives.explicit import for_any_axes
 from decentral_jax._collectives.inner import for_squared_norm, sum_over_parts
 from decentral_jax._collectives.model_axes import counted_once, model_sum
-from decentral_jax._collectives.packing import stacked
+from decentral_jax._collectives.packing import mapped_packed, stacked
 from decentral_jax._core.checks import check_axis_name, check_weight
 from decentral_jax._core.nnx import values
 from decentral_jax._core.numbers import (
@@ -98,8 +99,6 @@ def measure_agreement(
 
     def update_fn(updates, state, params=None, *, worker_share=None, **extra_args):
         mean, new = inner.update(updates, state.inner, params, **extra_args)
-        dtype = state.agreement.dtype
-        residuals = _residuals(new, params, mean)
         if extra_args.get("worker_weight") is not None:
             # `average_parameters` scales the changes before the exchange, and passes
             # `worker_share`. Here the exchange has scaled them itself.
@@ -107,29 +106,47 @@ def measure_agreement(
             updates, worker_share, _ = times_share(
                 updates, weight, axis_name, if_all_zero=0
             )
-        scaled = partial(for_squared_norm, "The agreement of dj.measure_agreement")
-        trees = scaled(updates), list(map(scaled, residuals)), scaled(mean)
         axis = WorkerAxis.bind(axis_name)
-        axes = axis.model_axes(updates)
-        norms = jnp.stack([_squared_norm(x, dtype) for x in counted_once(trees, axes)])
-        norms = model_sum(sum_over_parts(norms), axes)
-        if worker_share is None:
-            change, residual = axis.mean_of_few(norms[:2])
-            scaled_change = change
-        else:
-            # The change arrives multiplied by the share, so its squared norm has this
-            # factor twice. A weighted mean of the squared norms needs it once.
-            share = worker_share.astype(dtype)
-            change = norms[:1] / jnp.where(share > 0, share, 1)
-            # The residual holds the shares of earlier exchanges, which no division can
-            # remove. So it is compared with the change as the exchange gets it.
-            terms = jnp.concatenate([change, weighted(norms[:2], share)])
-            change, scaled_change, residual = axis.mean_of_few(terms)
-        agreement = _ratio(norms[2], change)
-        residual = safe_sqrt(_ratio(residual, scaled_change))
-        return mean, AgreementState(agreement, residual, new)
+        state = state._replace(inner=new)
+        return mean, measured(state, updates, mean, params, worker_share, axis)[0]
 
     return with_promptness(for_any_axes(init_fn, update_fn), is_prompt(exchange))
+
+
+def measured(
+    state: AgreementState,
+    updates: PyTree,
+    mean: PyTree,
+    params: PyTree,
+    worker_share: jax.Array | None,
+    axis: WorkerAxis,
+    others: PyTree = (),
+) -> tuple[AgreementState, PyTree]:
+    """Returns the state with the numbers of the exchange that has led to its `inner`.
+
+    It also returns the mean of a few `others` numbers, which share the message.
+    """
+    dtype = state.agreement.dtype
+    residuals = _residuals(state.inner, params, mean)
+    scaled = partial(for_squared_norm, "The agreement of dj.measure_agreement")
+    trees = scaled(updates), list(map(scaled, residuals)), scaled(mean)
+    axes = axis.model_axes(updates)
+    norms = jnp.stack([_squared_norm(x, dtype) for x in counted_once(trees, axes)])
+    norms = model_sum(sum_over_parts(norms), axes)
+    terms = norms[:2]
+    if worker_share is not None:
+        # The change arrives multiplied by the share, so its squared norm has this
+        # factor twice. A weighted mean of the squared norms needs it once.
+        share = worker_share.astype(dtype)
+        change = norms[:1] / jnp.where(share > 0, share, 1)
+        # The residual holds the shares of earlier exchanges, which no division can
+        # remove. So it is compared with the change as the exchange gets it.
+        terms = jnp.concatenate([change, weighted(terms, share)])
+    terms, others = mapped_packed(axis.mean_of_few, (terms, others), axis, math.inf)
+    change, scaled_change, residual = terms[0], terms[-2], terms[-1]
+    agreement = _ratio(norms[2], change)
+    residual = safe_sqrt(_ratio(residual, scaled_change))
+    return AgreementState(agreement, residual, state.inner), others
 
 
 def _ratio(numerator: jax.Array, denominator: jax.Array) -> jax.Array:

@@ -455,12 +455,12 @@ def mll_sgd(
       >>> tx = dj.mll_sgd(0.1, dj.topology.ring(4), tau=8, q=4, rates=slow_and_fast)
     """
     rate = learning_rate_of(optimizer)
-    local = local_optimizer(optimizer)
+    axis_name = (hub_axis, worker_axis)
+    local = local_optimizer(optimizer, axis_name)
     if callable(rate):
         # The schedule stays outside `operating_rates`: inside, it would count a
         # worker's own steps instead of ticks.
-        local = local_optimizer(1.0)
-    axis_name = (hub_axis, worker_axis)
+        local = local_optimizer(1.0, axis_name)
     parts = [operating_rates(local, rates=rates, seed=seed, axis_name=axis_name)]
     if callable(rate):
         parts.append(optax.with_extra_args_support(optax.scale_by_schedule(rate)))

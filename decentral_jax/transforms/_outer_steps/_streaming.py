@@ -18,7 +18,6 @@ from decentral_jax._core.checks import (
 from decentral_jax._core.numbers import (
     PyTree,
     advance,
-    fitted,
     is_narrow,
     rounded_like,
     starting_copy,
@@ -129,7 +128,6 @@ def stream_changes(
             sent=jax.tree.map(jnp.copy, params) if delay > 1 else (),
         )
 
-    # `dj.send_less` passes `_shortening`: a factor, and which leaves it applies to.
     def update_fn(
         updates,
         state,
@@ -137,7 +135,6 @@ def stream_changes(
         *,
         worker_weight=None,
         _typical_weight=None,
-        _shortening=None,
         **extra_args,
     ):
         axis = WorkerAxis.bind(axis_name)
@@ -171,13 +168,7 @@ def stream_changes(
             step = functools.partial(
                 rule.outer_step, rule=rule.Rule(), steps=period, remaining=remaining
             )
-            factors = [None] * len(means)
-            if _shortening is not None:
-                factor, is_shortened = _shortening
-                pairs = zip(turns.marked(is_shortened, turn), means, strict=True)
-                factors = [jnp.where(x, fitted(factor, like), 1) for x, like in pairs]
-            fragment = zip(common, momentum, means, agreements, factors, strict=True)
-            results = [step(z, m, d, rho, shortening=s) for z, m, d, rho, s in fragment]
+            results = [*map(step, common, momentum, means, agreements)]
             new = state._replace(
                 common=with_common([blocks for blocks, _ in results]),
                 momentum=with_momentum([blocks for _, blocks in results]),

@@ -13,20 +13,21 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from decentral_jax._collectives.axis import AxisName
 from decentral_jax._core.checks import (
     check_bool,
-    check_int,
     check_interval,
     check_learning_rate,
     floating_dtype,
 )
-from decentral_jax._core.numbers import fitted, wide
+from decentral_jax._core.numbers import fitted, wide, wide_zeros
+from decentral_jax.transforms._base._noise import check_noise_arguments, noise_left
 
 __all__ = ["ScaleByWorkerAdamState", "scale_by_worker_adam", "worker_adamw"]
 
 
 class ScaleByWorkerAdamState(NamedTuple):
-    """State of `scale_by_worker_adam`. As in optax, it has the parameters' dtypes."""
+    """State of `scale_by_worker_adam`. Its moments have at least float32."""
 
     count: jax.typing.ArrayLike  # shape=(), dtype=int32: number of steps so far
     mu: optax.Updates  # m, shaped like the parameters; in `mu_dtype`, if that is given
@@ -41,7 +42,8 @@ def scale_by_worker_adam(
     eps_root: float | jax.Array = 0.0,
     mu_dtype: jax.typing.DTypeLike | None = None,
     *,
-    num_workers: int,
+    num_workers: int | None = None,
+    axis_name: AxisName | None = None,
     nesterov: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Scales a worker's own gradients as Adam would scale the mean of all workers'.
@@ -67,9 +69,9 @@ def scale_by_worker_adam(
       b2: :math:`\beta_2`, in [0, 1).
       eps: :math:`\varepsilon`, at least 0.
       eps_root: :math:`\bar\varepsilon`, at least 0.
-      mu_dtype: Dtype of :math:`m`. With None, it is that of the parameters.
-      num_workers: :math:`n`, the number of workers whose steps are averaged afterward.
-        If groups of workers average their gradients first, it is the number of groups.
+      mu_dtype: Dtype of :math:`m`. With None, it is at least float32.
+      num_workers: :math:`n`, where no axis has it; see `dj.for_workers`.
+      axis_name: As in `dj.for_workers`.
       nesterov: Whether to use Nesterov's momentum, as optax does.
 
     Raises:
@@ -82,7 +84,7 @@ def scale_by_worker_adam(
 
     Example:
       >>> import decentral_jax as dj, optax
-      >>> adam = dj.scale_by_worker_adam(num_workers=8)
+      >>> adam = dj.scale_by_worker_adam()
       >>> tx = optax.chain(adam, optax.scale(-1e-3), dj.gossip(dj.topology.ring(8)))
     """
     b1 = check_interval("b1", b1, 0.0, 1.0, closed="left")
@@ -91,13 +93,12 @@ def scale_by_worker_adam(
     eps_root = check_interval("eps_root", eps_root, 0.0, math.inf, closed="left")
     if mu_dtype is not None:
         mu_dtype = jax.dtypes.canonicalize_dtype(floating_dtype("mu_dtype", mu_dtype))
-    n = check_int("num_workers", num_workers, minimum=1)
+    check_noise_arguments(num_workers, axis_name)
     check_bool("nesterov", nesterov)
-    smoothing = (n - 1) / (n + 1)
 
     def init_fn(params: optax.Params) -> ScaleByWorkerAdamState:
-        mu = optax.tree.zeros_like(params, dtype=mu_dtype)
-        nu, smoothed = (optax.tree.zeros_like(params) for _ in range(2))
+        mu, nu, smoothed = (jax.tree.map(wide_zeros, params) for _ in range(3))
+        mu = optax.tree.cast(mu, mu_dtype)
         return ScaleByWorkerAdamState(jnp.zeros([], jnp.int32), mu, nu, smoothed)
 
     def update_fn(
@@ -106,6 +107,8 @@ def scale_by_worker_adam(
         params: optax.Params | None = None,
         **extra_args: Any,
     ) -> tuple[optax.Updates, ScaleByWorkerAdamState]:
+        n = noise_left(num_workers, axis_name)
+        smoothing = (n - 1) / (n + 1)
         count = optax.safe_increment(state.count)
         next_count = optax.safe_increment(count)
 
@@ -151,19 +154,18 @@ def worker_adamw(
     weight_decay: optax.ScalarOrSchedule = 1e-4,
     mask: Any | Callable[[optax.Params], Any] | None = None,
     *,
-    num_workers: int,
+    num_workers: int | None = None,
+    axis_name: AxisName | None = None,
     nesterov: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
     """AdamW for each of several workers, which keeps the settings of an all-reduce.
 
-    Use it in place of `optax.adamw` wherever the optimizer gets a worker's own
-    gradient, as in `dj.detag` with `local_steps`. Keep the learning rate, the schedule,
-    and the weight decay that suit an all-reduce of these workers. :doc:`/choosing` has
-    the calls that we measured. After an all-reduce, keep `optax.adamw`.
+    It has the effect of `dj.for_workers` around `optax.adamw`, and stores two fewer
+    copies of the model. `dj.send_less` takes it without a wrapper. After an all-reduce
+    inside an algorithm, such as `dj.all_reduce_sgd`, it is `optax.adamw`.
 
-    The arguments and their defaults are those of `optax.adamw`, which this optimizer
-    equals for `num_workers=1`. In place of `optax.adam`, pass `weight_decay=0`.
-    `dj.scale_by_worker_adam` has the equations and the other arguments.
+    The arguments and their defaults are those of `optax.adamw`. In place of
+    `optax.adam`, pass `weight_decay=0`. `dj.scale_by_worker_adam` has the equations.
 
     Args:
       learning_rate: A number or a schedule.
@@ -175,18 +177,22 @@ def worker_adamw(
       weight_decay: Strength of the weight decay, which the learning rate multiplies.
       mask: A tree of Booleans, or a function from the parameters to one, that says
         which leaves decay. With None, all do.
-      num_workers: Number of workers whose steps are averaged afterward.
+      num_workers: Number of workers, where no axis has it; see `dj.for_workers`.
+      axis_name: As in `dj.for_workers`.
       nesterov: Whether to use Nesterov's momentum.
 
     Example:
       >>> import decentral_jax as dj
-      >>> adamw = dj.worker_adamw(1e-3, weight_decay=0.1, num_workers=8)
-      >>> tx = dj.detag(adamw, dj.topology.ring(8), local_steps=2)
+      >>> adamw = dj.worker_adamw(1e-3, weight_decay=0.1)
+      >>> tx = dj.send_less(adamw, ratio=30)
     """
     check_learning_rate(learning_rate)
     check_learning_rate(weight_decay, "weight_decay")
     adam = scale_by_worker_adam(
-        b1, b2, eps, eps_root, mu_dtype, num_workers=num_workers, nesterov=nesterov
+        *(b1, b2, eps, eps_root, mu_dtype),
+        num_workers=num_workers,
+        axis_name=axis_name,
+        nesterov=nesterov,
     )
     return optax.chain(
         adam,
