@@ -205,6 +205,7 @@ def costs_of_step(
     steps: int,
     axis_sizes: Mapping[str, int],
     inner: Mapping[str, int] | None,
+    device: jax.sharding.AbstractDevice | None = None,
 ) -> list[CommunicationCost]:
     """Counts what one worker's `state = step(state, batch)` sends in each step."""
 
@@ -213,7 +214,7 @@ def costs_of_step(
 
     # The counters in the state are constants of this program.
     as_optimizer = optax.GradientTransformation(lambda _: state, update)  # pyright: ignore
-    program = _Steps(as_optimizer, batch, axis_sizes, inner, {}, None)
+    program = _Steps(as_optimizer, batch, axis_sizes, inner, {}, device)
     program.count(steps)
     return program.costs
 
