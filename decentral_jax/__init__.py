@@ -20,18 +20,15 @@ The algorithms of five papers:
 - `dj.apam`: asynchronous AMSGrad, for workers of different speeds.
 - `dj.mll_sgd`: Multi-Level Local SGD, for fast links within hubs.
 
-To keep the settings of an all-reduce, give DeTAG, DEF, and Multi-Level Local SGD
-`dj.worker_adamw` in place of `optax.adamw`. `dj.compare` tries them on your program.
+Replace `pmean` with one of these calls, and keep the optimizer of your all-reduce with
+all its settings:
 
-On a slow network, take the optimizer that you have tuned on one machine. For n workers,
-multiply its learning rate by the square root of n, and divide its weight decay by n.
-`help(dj.send_less)` has the calls for short runs and for long round trips.
+>>> optimizer = optax.adamw(0.005, weight_decay=0.1)
+>>> tx = dj.detag(optimizer, dj.topology.ring(8))  # only neighbors talk
+>>> tx = dj.send_less(optimizer, ratio=30)  # 30 times fewer bytes
 
->>> rate = 0.003 * 8**0.5
->>> phases = [optax.linear_schedule(0, rate, 50), optax.linear_schedule(rate, 0, 950)]
->>> schedule = optax.join_schedules(phases, [50])
->>> adamw = optax.adamw(schedule, weight_decay=0.1 / 8)
->>> tx = dj.send_less(adamw, ratio=90, num_steps=1000, outer="flat", streaming=True)
+For gossip, D2, DEF, and Multi-Level Local SGD, wrap it in `dj.for_workers`.
+`dj.compare` tries the calls on your program.
 
 Around the algorithms:
 

@@ -6,7 +6,6 @@ gradients of two micro-batches, and each worker keeps a moving average of its mo
 
 from pydoc_data.topics import topics
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -105,27 +104,16 @@ def update_ema(ema, model):
     return optax.incremental_update(params, ema, 1 - EMA_DECAY)
 
 
-def is_decayed(params):
-    """Exempts embeddings from weight decay, which would rescale their unused rows."""
-    return jax.tree.map_with_path(
-        lambda path, _: "embedding" not in jax.tree_util.keystr(path), params
-    )
-
-
 def local_optimizer():
     """Returns the optimizer of each worker; its schedule counts steps."""
     rate = optax.warmup_cosine_decay_schedule(0.0, RATE, STEPS // 10, STEPS, RATE / 10)
-    # The recipe in docs/slow_networks.md divides one machine's decay by the workers.
-    return optax.adamw(rate, weight_decay=0.1 / NUM_WORKERS, mask=is_decayed)
+    return optax.adamw(rate, weight_decay=0.1)
 
 
 def create(workers, vocabulary):
     """Returns the initial model and optimizer of every worker, and the average."""
-    # `num_steps` counts steps, not micro-batches. Clipping comes before the algorithm.
-    local = local_optimizer()
-    algorithm = dj.send_less(local, ratio=RATIO, num_steps=STEPS, outer="flat")
-    clip = optax.clip_by_global_norm(1.0)
-    tx = dj.accumulate(optax.chain(clip, algorithm), ACCUMULATE)
+    clipped = optax.chain(optax.clip_by_global_norm(1.0), local_optimizer())
+    tx = dj.accumulate(dj.send_less(clipped, ratio=RATIO), ACCUMULATE)
     model = Transformer(vocabulary, nnx.Rngs(0))
     params = nnx.state(model, nnx.Param)
     optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)

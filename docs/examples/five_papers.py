@@ -78,11 +78,6 @@ def adamw(rate, steps, b1=0.9):
     return optax.adamw(schedule(rate, steps), b1=b1, **SETTINGS)
 
 
-def worker_adamw(rate, steps, b1=0.9, workers=WORKERS):
-    """Returns the same for workers that step before they exchange."""
-    return dj.worker_adamw(schedule(rate, steps), b1, **SETTINGS, num_workers=workers)
-
-
 def clipped(optimizer):
     """Limits the norm of the gradients that an optimizer gets."""
     return optax.chain(optax.clip_by_global_norm(1.0), optimizer)
@@ -94,15 +89,14 @@ def all_reduce(rate, steps):
 
 
 def detag(rate, steps):
-    """Workers take two local steps, and then gossip with their neighbors."""
-    ring = dj.topology.ring(WORKERS)
-    return dj.detag(clipped(worker_adamw(rate, steps)), ring, local_steps=2)
+    """Workers estimate the mean gradient by gossip with their neighbors."""
+    return dj.detag(clipped(adamw(rate, steps)), dj.topology.ring(WORKERS))
 
 
 def def_a(rate, steps):
     """Workers send one entry in 16. The residual takes the place of the momentum."""
     block = dj.compression.random_block(16)
-    optimizer = clipped(worker_adamw(rate, steps, b1=0.0))
+    optimizer = dj.for_workers(clipped(adamw(rate, steps, b1=0.0)))
     return dj.detached_sgd(optimizer, block, variant="DEF-A")
 
 
@@ -132,16 +126,13 @@ def apam(rate, steps):
 def mll_sgd(rate, steps):
     """Hubs average their models every 2 steps, and gossip every 4."""
     ring = dj.topology.ring(HUBS["hub"])
-    return dj.mll_sgd(clipped(worker_adamw(rate, steps)), ring, tau=2, q=2)
+    return dj.mll_sgd(dj.for_workers(clipped(adamw(rate, steps))), ring, tau=2, q=2)
 
 
 def hubs(rate, steps):
     """In place of MLL-SGD: hubs average their gradients, and send little to others."""
-    optimizer = worker_adamw(rate, steps, workers=HUBS["hub"])
-    between = dj.send_less(
-        optimizer, ratio=60, num_steps=steps, outer="mean", axis_name="hub"
-    )
-    return optax.chain(dj.average_gradients(axis_name="worker"), clipped(between))
+    between = dj.send_less(clipped(adamw(rate, steps)), ratio=60, axis_name="hub")
+    return optax.chain(dj.average_gradients(axis_name="worker"), between)
 
 
 def train_step(model, optimizer, batch):

@@ -42,7 +42,7 @@ def main() -> float:
     (images, labels), (test_images, test_labels) = load_digits()
     workers = dj.Workers(NUM_WORKERS)  # on the available devices
     # Leave out `different_data` if each worker has a random part of the data.
-    tx = dj.send_less(optax.sgd(0.2), ratio=30, num_steps=STEPS, different_data=True)
+    tx = dj.send_less(optax.sgd(0.2), ratio=30, different_data=True)
 
     model = MLP()
     params = jax.jit(model.init)(jax.random.key(0), images[0, :1])

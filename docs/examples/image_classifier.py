@@ -93,14 +93,14 @@ def train_step(model, optimizer, images, labels):
     return dj.average(loss)
 
 
-def algorithm(num_steps):
+def algorithm():
     """Returns the optimizer, which also communicates."""
-    return dj.send_less(optax.sgd(RATE, momentum=0.9), ratio=30, num_steps=num_steps)
+    return dj.send_less(optax.sgd(RATE, momentum=0.9), ratio=30)
 
 
-def create(workers, num_steps):
+def create(workers):
     """Returns the initial model and optimizer of every worker."""
-    tx = algorithm(num_steps)
+    tx = algorithm()
     model = CNN(nnx.Rngs(0))
     return workers.replicate((model, nnx.Optimizer(model, tx, wrt=nnx.Param)))
 
@@ -130,7 +130,7 @@ def main() -> float:
     """Trains, prints and returns the test accuracy."""
     (images, labels), test = load_digits()
     workers = dj.Workers(NUM_WORKERS)  # on the available devices
-    model, optimizer = create(workers, EPOCHS * (images.shape[1] // BATCH))
+    model, optimizer = create(workers)
     step = workers.spmd(train_step, donate_argnums=(0, 1))
     for epoch in range(1, EPOCHS + 1):
         for batch in batches(images, labels, seed=epoch):

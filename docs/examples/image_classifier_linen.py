@@ -106,14 +106,14 @@ def train_step(state, images, labels):
     return state.apply_gradients(grads=grads, batch_stats=stats), dj.average(loss)
 
 
-def algorithm(num_steps):
+def algorithm():
     """Returns the optimizer, which also communicates."""
-    return dj.send_less(optax.sgd(RATE, momentum=0.9), ratio=30, num_steps=num_steps)
+    return dj.send_less(optax.sgd(RATE, momentum=0.9), ratio=30)
 
 
-def create(workers, num_steps):
+def create(workers):
     """Returns the initial state of every worker."""
-    tx = algorithm(num_steps)
+    tx = algorithm()
     model = CNN()
     # Outside of the step there are no other workers, so initialize without training.
     variables = model.init(jax.random.key(0), jnp.zeros((1, 8, 8, 1)), train=False)
@@ -146,7 +146,7 @@ def main() -> float:
     """Trains, prints and returns the test accuracy."""
     (images, labels), test = load_digits()
     workers = dj.Workers(NUM_WORKERS)  # on the available devices
-    state = create(workers, EPOCHS * (images.shape[1] // BATCH))
+    state = create(workers)
     step = workers.spmd(train_step, donate_argnums=0)
     for epoch in range(1, EPOCHS + 1):
         for batch in batches(images, labels, seed=epoch):

@@ -19,7 +19,7 @@ NUM_WORKERS, DEVICES = 4, 1  # devices per worker
 VOCABULARY, WIDTH, HEADS, LAYERS = 128, 128, 4, 4  # ASCII characters
 LENGTH, BATCH, ACCUMULATE = 65, 4, 2  # micro-batches per step
 STEPS, RATE, MAX_NORM, EMA_DECAY = 150, 4e-3, 1.0, 0.9
-RATIO = 30  # times fewer bytes than with an all-reduce; an exchange every third step
+RATIO = 30  # times fewer bytes than with an all-reduce; an exchange every second step
 # Activations and gradients of activations are bfloat16, parameters float32.
 # bfloat16 has the range of float32, so the loss needs no scaling.
 DTYPES = {"dtype": jnp.bfloat16, "param_dtype": jnp.float32}
@@ -124,29 +124,19 @@ def split(x):
     return jax.P(*[None] * (x.ndim - 1), "fsdp")
 
 
-def is_decayed(params):
-    """Exempts embeddings from weight decay, which would rescale their unused rows."""
-    return jax.tree.map_with_path(
-        lambda path, _: "embedding" not in jax.tree_util.keystr(path), params
-    )
-
-
 def local_optimizer():
     """Returns the optimizer of each worker; its schedule counts steps."""
     rate = optax.warmup_cosine_decay_schedule(0.0, RATE, STEPS // 10, STEPS, RATE / 10)
-    # The recipe in docs/slow_networks.md divides one machine's decay by the workers.
-    return optax.adamw(rate, weight_decay=0.1 / NUM_WORKERS, mask=is_decayed)
+    return optax.adamw(rate, weight_decay=0.1)
 
 
 def create(workers):
     """Returns the initial state and average of every worker, and the algorithm."""
-    local = local_optimizer()
-    # The data are similar, and there are 50 exchanges: enough for the flat rule.
-    algorithm = dj.send_less(local, ratio=RATIO, num_steps=STEPS, outer="flat")
-    # The norm is that of the worker's whole gradient. In `sharded`, each device sees
-    # its part of the arrays, and exchanges it with the same device of other workers.
-    clip = optax.clip_by_global_norm(MAX_NORM)
-    tx = dj.accumulate(optax.chain(clip, dj.sharded(algorithm, split)), ACCUMULATE)
+    clipped = optax.chain(optax.clip_by_global_norm(MAX_NORM), local_optimizer())
+    # In `sharded`, each device exchanges its part of the arrays with the same device of
+    # other workers. The norm is still that of the worker's whole gradient.
+    algorithm = dj.sharded(dj.send_less(clipped, ratio=RATIO), split)
+    tx = dj.accumulate(algorithm, ACCUMULATE)
     model = Transformer(nnx.Rngs(0))
     model, ema = workers.replicate((model, nnx.state(model, nnx.Param)), specs=split)
     opt_state = workers.spmd(tx.init)(ema)

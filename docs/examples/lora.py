@@ -88,14 +88,14 @@ def pretrain() -> MLP:
     return model
 
 
-def algorithm(num_steps):
+def algorithm():
     """Returns the optimizer, which also communicates."""
-    return dj.send_less(optax.adam(RATE), ratio=30, num_steps=num_steps)
+    return dj.send_less(optax.adam(RATE), ratio=30)
 
 
-def create(workers, num_steps):
+def create(workers):
     """Returns the workers' state, the base that they share, and the algorithm."""
-    tx = algorithm(num_steps)
+    tx = algorithm()
     model = pretrain()
     add_adapters(model, nnx.Rngs(1))
     optimizer = nnx.Optimizer(model, tx, wrt=nnx.LoRAParam)
@@ -129,7 +129,7 @@ def main() -> float:
     """Trains, prints and returns the test accuracy."""
     (images, labels), test = split_digits()
     workers = dj.Workers(NUM_WORKERS)
-    state, base, tx = create(workers, EPOCHS * (images.shape[1] // BATCH))
+    state, base, tx = create(workers)
     step = workers.spmd(train_step, donate_argnums=(0, 1), shared_argnames="base")
     evaluate = workers.spmd(test_accuracy, shared_argnames="base")
     test = workers.shard(test)

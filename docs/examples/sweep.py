@@ -23,7 +23,7 @@ RING = dj.topology.ring(NUM_WORKERS)
 # Each function returns the optimizer for one learning rate.
 ALGORITHMS = {
     "all_reduce_sgd": dj.all_reduce_sgd,
-    "send_less": partial(dj.send_less, ratio=30, num_steps=STEPS, different_data=True),
+    "send_less": partial(dj.send_less, ratio=30, different_data=True),
     "local_sgd": lambda rate: dj.local_sgd(rate, period=8),
     "d_psgd": lambda rate: dj.d_psgd(rate, RING),
     "dsgt": lambda rate: dj.dsgt(rate, RING),

@@ -15,7 +15,7 @@ specs = {"hidden": jax.P("data"), "output": jax.P("data")}
 shardings = jax.tree.map(lambda spec: jax.NamedSharding(mesh, spec), specs)
 
 tx = optax.adamw(optax.cosine_decay_schedule(1e-2, STEPS))
-tx = dj.sharded(dj.send_less(tx, ratio=30, num_steps=STEPS), specs)  # new
+tx = dj.sharded(dj.send_less(tx, ratio=30), specs)  # new
 
 
 def init(key):

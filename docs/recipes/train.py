@@ -15,7 +15,7 @@ STEPS = 1000
 TRUTH = np.random.default_rng(1).normal(size=(64, 64)).astype(np.float32)
 
 workers = dj.Workers()  # one per device
-tx = dj.send_less(optax.sgd(2.0), ratio=30, num_steps=STEPS)
+tx = dj.send_less(optax.sgd(2.0), ratio=30)
 
 
 def train_step(params, opt_state, batch):

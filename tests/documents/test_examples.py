@@ -80,12 +80,7 @@ def test_language_model_trains_alike_on_one_and_on_eight_devices(
     module.topics = {"": "".join(module.topics.values())[:80_000]}
     module.DTYPES["dtype"] = np.float32  # rounding would hide differences
     module.WIDTH, module.LAYERS, module.STEPS = 32, 2, 10
-    # Each device would flatten and compress its own part, with other results.
-    monkeypatch.setattr(
-        dj,
-        "send_less",
-        lambda local, outer, **options: _send_less.send_less(local, **options),
-    )
+    # Each device would compress its own part, with other results.
     monkeypatch.setattr(_send_less, "_compressor", dj.compression.identity)
     # Every gradient is clipped, and the length of a step depends on the norm.
     module.MAX_NORM, module.local_optimizer = 0.1, lambda: optax.sgd(1.0)

@@ -2,18 +2,13 @@
 
 import dataclasses
 
-import jax
 import numpy as np
 import pytest
 
-from decentral_jax.comparison import Comparison, Run
 from experiments.data import images, text
-from experiments.suite import calls, command, program, tasks
-from experiments.suite.accum_adam import accum_adamw
-from tests.reference import worker_adam
+from experiments.suite import calls, program, tasks
 
 pytestmark = pytest.mark.usefixtures("standard_promotion", "made_up_data")
-CALLS = {name: x for group in command.GROUPS.values() for name, x in group.items()}
 
 
 @pytest.fixture
@@ -37,39 +32,33 @@ def made_up_data(monkeypatch):
     tasks._small_mnist.cache_clear()
 
 
-def job_of(name):
-    return calls.Job(dataclasses.replace(tasks.TASKS[name]("unread"), steps=40))
+def job_of(name, optimizer=None):
+    task = dataclasses.replace(tasks.TASKS[name]("unread"), steps=40)
+    return calls.Job(task, optimizer or next(iter(task.rates)))
 
 
 @pytest.mark.sample(2, rotates=True)
-@pytest.mark.parametrize("name", tasks.TASKS)
-def test_each_task_learns(name):
-    job = job_of(name)
-    result = program.compare(job, {}, [job.task.rate / 4], seeds=1)
-    untrained = program.compare(job, {}, [0.0], seeds=1)
-    assert result.runs[1].loss < 0.97 * untrained.runs[1].loss
+@pytest.mark.parametrize(
+    ("name", "optimizer"),
+    [
+        *((name, None) for name in tasks.TASKS),
+        *(("VAE", x) for x in ("Muon", "Lion", "AdaBelief")),
+        ("LSTM", "Adafactor"),
+    ],
+)
+def test_each_task_learns(name, optimizer):
+    job = job_of(name, optimizer)
+    result = program.train(job, calls.BASELINES["all-reduce"], [0.0, job.rate / 4], 1)
+    assert result.losses[1, 0] < 0.97 * result.losses[0, 0]
+    assert result.sent == pytest.approx(1.75)
 
 
 @pytest.mark.sample(3, rotates=True)
-@pytest.mark.parametrize("name", CALLS)
+@pytest.mark.parametrize("name", calls.CALLS)
 def test_each_call_learns_with_adamw_and_with_sgd(name):
-    job = job_of("VAE")
-    with_sgd = calls.Job(dataclasses.replace(job.task, adamw=None))
-    for each, rate in (job, 0.002), (with_sgd, 0.001):
-        result = program.compare(each, {name: CALLS[name]}, [rate], seeds=1)
-        assert result.runs[-1].loss < 132  # It begins above 136, which is 196 ln 2.
-
-
-def test_accum_adam_follows_its_reference():
-    gradients = np.random.default_rng(0).standard_normal((14, 3), np.float32)
-    tx = accum_adamw(0.1, window=4, weight_decay=0.2, b1=0.6)
-    update = worker_adam.accum_adamw(0.1, 4, weight_decay=0.2, b1=0.6)
-    x = np.ones(3, "float32")
-    state = tx.init(x)
-    for gradient in gradients:
-        step, state = jax.jit(tx.update)(gradient, state, x)
-        np.testing.assert_allclose(step, update(gradient, x), rtol=1e-3)
-        x = x + step
+    for optimizer, rate in ("AdamW", 0.002), ("SGD", 0.001):
+        result = program.train(job_of("VAE", optimizer), calls.CALLS[name], [rate], 1)
+        assert result.losses[0, 0] < 132  # It begins above 136, which is 196 ln 2.
 
 
 def test_dirichlet_shards_divide_all_examples_unequally():
@@ -81,29 +70,31 @@ def test_dirichlet_shards_divide_all_examples_unequally():
 
 
 def test_the_table_has_shares_and_continues_after_ctrl_c(run, monkeypatch):
-    compared = []
+    trained = []
 
-    def compare(job, chosen, rates, seeds):
-        compared.append(list(chosen))
-        losses = {"one worker": 3.0, "all-reduce": 2.0} | dict.fromkeys(chosen, 2.25)
-        size = sum(4 * x.size for x in jax.tree.leaves(program.shapes(job.task)))
-        sent = {"hub": size / 4, "worker": size}
-        runs = [Run(x, rates[0], 0, {40: loss}, sent) for x, loss in losses.items()]
-        return Comparison(tuple(runs), is_complete=len(compared) != 2)
+    def train(job, call, rates, seeds):
+        trained.append(call.make)
+        if len(trained) == 3:
+            raise KeyboardInterrupt
+        if call.is_alone:  # best at half of the tuned rate, and diverged at the whole
+            by_rate = {0.1: 5.0, 0.2: 3.0, 0.4: np.nan}
+            return program.Result(np.array([[by_rate[x]] * 2 for x in rates]), 0.0)
+        losses = [2.0, 2.0] if call.make is calls.all_reduce else [2.2, 2.3]
+        return program.Result(np.array([losses]), 0.25)
 
-    monkeypatch.setattr(program, "compare", compare)
-    words = "suite --data-dir . --tasks ResNet --calls ours rivals --factors 1 --out a"
+    monkeypatch.setattr(program, "train", train)
+    words = "suite --data-dir . --tasks ResNet --calls D2 --factors 1 --seeds 2 --out a"
     with pytest.raises(SystemExit, match="130"):
         run(*words.split())
     table = (run(*words.split(), "--resume") / "suite.md").read_text("utf-8")
-    assert [x[0] for x in compared] == ["DeTAG", "MLL-SGD", "MLL-SGD"]
-    # With SGD, the rivals of `worker_adamw` are the same call, which runs once.
-    assert "D2, AccumAdam" not in compared[0]
-    assert "| ResNet | 400 | 0.4 | D2, AccumAdam | 2.2500 | 75.0 | 0.25 |" in table
-    assert table.count("| one worker |") == 1
+    assert trained == [calls.plain, calls.all_reduce, calls.d2, calls.d2]
+    assert "| ResNet | SGD | 400 | 0.4 | one worker | 3.0000" in table
+    assert "| 75.0 | 5.0 | 0.25 |" in table
 
 
-@pytest.mark.parametrize("words", ["--steps 50", "--factors 0", "--seeds 0"])
+@pytest.mark.parametrize(
+    "words", ["--steps 50", "--factors 0", "--seeds 0", "--calls dtag"]
+)
 def test_invalid_options(words, fails):
     fails(words.split()[0], "suite", "--data-dir", ".", *words.split())
 

@@ -68,9 +68,6 @@ BOUNDED = {
     "they read the certificates that the user's environment names": {
         "sites/_runtime/_address.py": "Path(bundle).read_bytes",
     },
-    "it parses a part that `Memory.recall` has read within its limit": {
-        "experiments/suite/command.py": "json.loads",
-    },
     "it opens a folder only to flush it": {
         "sites/_runtime/_folder.py": "os.open",
     },
