@@ -5,7 +5,7 @@ import functools
 import numpy as np
 import pytest
 
-from . import averaging, gossip, tracking
+from . import averaging, default_detag, gossip, tracking
 
 DIMENSION = 3
 ORDERS = ("combine_then_adapt", "adapt_then_combine")
@@ -353,6 +353,40 @@ def test_local_detag_reaches_the_optimum_with_a_constant_step(momentum):
     trajectory = tracking.local_detag(grad_fn, X0, ring(5), 0.1, 360, 2, 3, momentum)
     np.testing.assert_allclose(
         trajectory[-3:], np.tile(optimum, (3, 5, 1)), rtol=0, atol=1e-11
+    )
+
+
+@pytest.mark.parametrize(("n", "rounds"), [(8, 3), (32, 16)])
+def test_default_detag_takes_the_documented_rounds(n, rounds):
+    assert default_detag.settings(ring(n))[0] == rounds
+
+
+@pytest.mark.parametrize(("rounds", "eta"), [(1, 0.0), (2, 0.25), (3, 0.2)])
+def test_variance_of_the_default_tracker_is_that_of_a_simulation(rounds, eta):
+    P = default_detag.phase_matrix(ring(8), rounds, eta)
+    correction = 0.0
+    for gradient in np.random.default_rng(0).normal(size=(30, 8, 20_000)):
+        tracker = P @ (gradient + correction)
+        correction = tracker - gradient
+    expected = default_detag.tracker_variance(ring(8), rounds, eta)
+    np.testing.assert_allclose(8 * tracker.var(), expected, rtol=0.02)
+
+
+def test_default_detag_on_the_complete_graph_is_all_reduce():
+    grad_fn, _ = quadratics(4, noise=1.0)
+    np.testing.assert_allclose(
+        default_detag.detag(grad_fn, X0, complete(4), 0.1, 10),
+        averaging.all_reduce_sgd(grad_fn, X0, 4, 0.1, 10),
+        rtol=0,
+        atol=1e-13,
+    )
+
+
+def test_default_detag_reaches_the_optimum_with_a_constant_step():
+    grad_fn, optimum = quadratics(8)
+    trajectory = default_detag.detag(grad_fn, X0, ring(8), 0.2, 200)
+    np.testing.assert_allclose(
+        trajectory[-1], np.tile(optimum, (8, 1)), rtol=0, atol=1e-11
     )
 
 
