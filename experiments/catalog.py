@@ -57,7 +57,9 @@ def decentralized(topology: dj.topology.Topology, rounds: int) -> dict[str, Entr
         "D-PSGD": Entry(lambda rate: dj.d_psgd(rate, topology)),
         "D2": Entry(lambda rate: dj.d2(rate, topology)),
         "DSGT": Entry(lambda rate: dj.dsgt(rate, topology)),
-        "DeTAG": Entry(lambda rate: dj.detag(rate, topology, rounds=rounds)),
+        "DeTAG": Entry(
+            lambda rate: dj.detag(rate, topology, as_published=True, rounds=rounds)
+        ),
     }
 
 

@@ -68,7 +68,8 @@ def methods_of(library: Any, n: int = DEVICES) -> Methods:
     return {
         "AdamW": Method(optax.chain(pmean, adamw), workers),
         "AMSGrad": Method(optax.chain(pmean, optax.amsgrad(1e-3)), workers),
-        "DeTAG": Method(detag(), workers),
+        # `when` selects Algorithm 2, also in versions that have no `as_published`.
+        "DeTAG": Method(detag(when="every_step"), workers),
         "DeTAG, phase_end": Method(detag(when="phase_end"), workers),
         **local,
         "DEF-A": Method(library.detached_sgd(adamw, block, variant="DEF-A"), workers),

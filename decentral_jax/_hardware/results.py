@@ -28,7 +28,12 @@ def families(n: int) -> Iterator[Family]:
     yield "all-reduce", one_axis, lambda: algorithms.all_reduce_sgd(rate)
     yield "gossip", one_axis, lambda: algorithms.d_psgd(rate, ring)
     yield "gradient tracking", one_axis, lambda: algorithms.dsgt(rate, ring)
-    yield "DeTAG", one_axis, lambda: algorithms.detag(rate, ring, rounds=2)
+    yield "DeTAG", one_axis, lambda: algorithms.detag(rate, ring)
+    yield (
+        "DeTAG's paper",
+        one_axis,
+        lambda: algorithms.detag(rate, ring, as_published=True, rounds=2),
+    )
     yield (
         "compressed gossip",
         one_axis,

@@ -87,6 +87,10 @@ class Contest(NamedTuple):
         return paper, *self.departures, *(baselines if is_tuning else baselines[:1])
 
 
+def _published_detag(sgd: Optimizer) -> Optimizer:
+    return dj.detag(sgd, RING, as_published=True, rounds=3)
+
+
 def _local_detag(sgd: Optimizer) -> Optimizer:
     return dj.detag(sgd, RING, rounds=3, local_steps=3)
 
@@ -136,7 +140,7 @@ PAPERS = (
     Contest(
         "slow ring, non-IID",
         (
-            Method("DeTAG", lambda sgd: dj.detag(sgd, RING, rounds=3), 0.08, 0.9),
+            Method("DeTAG", _published_detag, 0.08, 0.9),
             Method("D2", lambda sgd: dj.d2(sgd, RING), 0.02, 0.9),
             Method("DSGT", lambda sgd: dj.dsgt(sgd, RING), 0.08, 0.9),
             Method("D-PSGD", lambda sgd: dj.d_psgd(sgd, RING), 0.08, 0.9),

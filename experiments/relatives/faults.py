@@ -65,7 +65,9 @@ def run(options: Faults, output: report.Output) -> dict[int, list[results.Result
         top = dj.compression.top_k(options.ratio)
     algorithms: dict[str, Callable] = {
         "D-PSGD": lambda rate: dj.d_psgd(rate, ring),
-        "DeTAG": lambda rate: dj.detag(rate, ring, rounds=catalog.phase_length(ring)),
+        "DeTAG": lambda rate: dj.detag(
+            rate, ring, as_published=True, rounds=catalog.phase_length(ring)
+        ),
     }
     for consensus in options.consensus_rates:
         algorithms[f"CHOCO-SGD, {consensus:g}"] = functools.partial(

@@ -65,9 +65,13 @@ def test_tracker_mean_is_gradient_mean(order):
     np.testing.assert_allclose(tracked, GRADIENTS.mean(0), atol=1e-6)
 
 
+def published_detag(optimizer, **options):
+    return dj.detag(optimizer, RING, as_published=True, rounds=4, **options)
+
+
 @pytest.mark.slow
 def test_detag_tracker_mean_is_phase_gradient_mean():
-    _, state = run(dj.detag(0.1, RING, rounds=4))
+    _, state = run(published_detag(0.1))
     phases = GRADIENTS.reshape(8, 3, 4, 3).mean(2).mean(0)
     tracked = np.asarray(state.tracker).mean(0)[3::4]
     np.testing.assert_allclose(tracked, phases, atol=1e-6)
@@ -75,10 +79,8 @@ def test_detag_tracker_mean_is_phase_gradient_mean():
 
 @pytest.mark.slow
 def test_detag_at_phase_end_is_the_same():
-    spread, _ = run(dj.detag(optax.sgd(0.1, momentum=0.9), RING, rounds=4))
-    at_end, state = run(
-        dj.detag(optax.sgd(0.1, momentum=0.9), RING, rounds=4, when="phase_end")
-    )
+    spread, _ = run(published_detag(optax.sgd(0.1, momentum=0.9)))
+    at_end, state = run(published_detag(optax.sgd(0.1, momentum=0.9), when="phase_end"))
     assert state.now is None
     np.testing.assert_allclose(spread, at_end, atol=1e-6)
 
@@ -88,18 +90,18 @@ def test_schedules_of_detags_optimizer_count_phases(standard_promotion):
     def schedule(count):
         return 0.1 / (1.0 + count.astype(jnp.float32))
 
-    by_base, _ = run(dj.detag(optax.sgd(schedule), RING, rounds=4))
-    by_rate, _ = run(
-        dj.detag(lambda iteration: schedule(iteration // 4), RING, rounds=4)
-    )
+    by_base, _ = run(published_detag(optax.sgd(schedule)))
+    by_rate, _ = run(published_detag(lambda iteration: schedule(iteration // 4)))
     np.testing.assert_array_equal(by_base, by_rate)
-    _, state = run(dj.detag(optax.adam(0.1), RING, rounds=4))
+    _, state = run(published_detag(optax.adam(0.1)))
     counts = optax.tree.get(state.inner, "count")
     np.testing.assert_array_equal(counts[0], np.repeat([0, 1, 2, 3], 4)[1:13])
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["d_psgd_atc", "d2", "dsgt_atc", "detag", "defacto"])
+@pytest.mark.parametrize(
+    "name", ["d_psgd_atc", "d2", "dsgt_atc", "detag", "detag_default", "defacto"]
+)
 def test_complete_graph_follows_the_mean_gradient(name):
     """On a complete graph, one round averages, so workers agree up to rounding."""
     arguments = {**ALGORITHMS[name].arguments, "topology": dj.topology.complete(8)}

@@ -87,7 +87,10 @@ STOPPING = {
     "QG-DSGDm": lambda rate, n: dj.qg_dsgdm(rate, dj.topology.ring(n)),
     "SlowMo": lambda rate, n: dj.slowmo(rate, period=2),
     "SlowMo's slow rate": lambda rate, n: dj.slowmo(1.0, period=2, slow_rate=rate),
-    "DeTAG": lambda rate, n: dj.detag(rate, dj.topology.ring(n), rounds=2),
+    "DeTAG": lambda rate, n: dj.detag(rate, dj.topology.ring(n)),
+    "DeTAG, as published": lambda rate, n: dj.detag(
+        rate, dj.topology.ring(n), as_published=True, rounds=2
+    ),
     "AMSGrad": lambda rate, n: dj.all_reduce_sgd(dj.amsgrad(rate)),
     "skipped steps": lambda rate, n: optax.chain(
         dj.operating_rates(optax.sgd(rate), rates=np.resize([1.0, 0.9], n)),
@@ -129,7 +132,9 @@ def test_no_algorithm_begins_its_schedule_again(tmp_path, name):
     "make",
     [
         lambda rate, n: dj.defacto(rate, dj.topology.ring(n)),
-        lambda rate, n: dj.detag(rate, dj.topology.ring(n), rounds=n // 2),
+        lambda rate, n: dj.detag(
+            rate, dj.topology.ring(n), as_published=True, rounds=n // 2
+        ),
     ],
 )
 def test_schedules_count_iterations_if_phases_become_longer(tmp_path, make):
@@ -317,7 +322,7 @@ def test_the_loss_does_not_jump_with_other_workers(tmp_path, numbers):
     losses = []
     for n, steps in zip(numbers, (300, 20), strict=True):
         workers = dj.Workers(n, jax.devices()[:1])
-        tx = dj.d_psgd(dj.worker_adamw(0.05, num_workers=n), dj.topology.complete(n))
+        tx = dj.d_psgd(dj.worker_adamw(0.05), dj.topology.complete(n))
 
         def step(state, noise, tx=tx):
             params, opt_state = state

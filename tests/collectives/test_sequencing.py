@@ -16,7 +16,9 @@ def small_groups(monkeypatch):
 
 
 @pytest.mark.parametrize("layout", ["shard_map", "folded_2", "vmap"])
-@pytest.mark.parametrize("name", ["detagm", "detagm_phase_end", "detag_local_steps"])
+@pytest.mark.parametrize(
+    "name", ["detag_default", "detagm", "detagm_phase_end", "detag_local_steps"]
+)
 def test_detag_in_groups_equals_its_reference(name, layout, x64):
     path = LAYOUTS[layout](trajectory(ALGORITHMS[name].make(schedule)))(problem())
     np.testing.assert_allclose(path, expected(name), rtol=0, atol=1e-12)

@@ -62,7 +62,16 @@ def train(layout, algorithm):
 @pytest.mark.sample(5)
 @pytest.mark.parametrize("layout", ["folded_4", "folded_2", "one_per_device"])
 @pytest.mark.parametrize(
-    "name", ["d_psgd", "d2", "detag", "sgp", "d_psgd_one_peer", "choco_sgd_top_k"]
+    "name",
+    [
+        "d_psgd",
+        "d2",
+        "detag_default",
+        "detag",
+        "sgp",
+        "d_psgd_one_peer",
+        "choco_sgd_top_k",
+    ],
 )
 def test_another_transport_gives_the_same_trajectory(monkeypatch, name, layout):
     algorithm = ALGORITHMS[name]

@@ -276,7 +276,7 @@ BY_NAME = {
     "d_psgd": partial(dj.d_psgd, topology=RING),
     "d2": partial(dj.d2, topology=RING.lazy(0.5)),
     "dsgt": partial(dj.dsgt, topology=RING),
-    "detag": partial(dj.detag, topology=RING, rounds=4),
+    "detag": partial(dj.detag, topology=RING),
     "defacto": partial(dj.defacto, topology=RING),
     "local_sgd": partial(dj.local_sgd, period=2),
     "slowmo": partial(dj.slowmo, period=2),
@@ -308,8 +308,8 @@ NEED_PARAMS = {
     "gossip": dj.gossip(RING),
     "exact_diffusion": dj.exact_diffusion(RING.lazy(0.5)),
     "local_tracking": dj.local_tracking(RING, period=2),
-    "accelerated_tracking": dj.detag(0.1, RING, rounds=4),
-    "detag": dj.detag(0.1, RING, local_steps=2),
+    "accelerated_tracking": dj.detag(0.1, RING, as_published=True),
+    "detag": dj.detag(0.1, RING),
     "weight_prediction": dj.weight_prediction(ADAM, 2),
     "exact_phases": dj.defacto(0.1, RING),
     "send_less": dj.send_less(0.1, ratio=30, num_steps=100),
@@ -338,6 +338,30 @@ ALGORITHMS = {
     "rounds 2.5": (
         lambda: dj.detag(0.1, RING, rounds=2.5),
         "TypeError: rounds | 2.5 | >= 1",
+    ),
+    "rounds 0, as published": (
+        lambda: dj.detag(0.1, RING, as_published=True, rounds=0),
+        "ValueError: rounds | 0 | >= 1",
+    ),
+    "as_published": (
+        lambda: dj.detag(0.1, RING, as_published="yes"),
+        "TypeError: as_published | 'yes' | True or False",
+    ),
+    "local steps, as published": (
+        lambda: dj.detag(0.1, RING, as_published=True, local_steps=2),
+        "ValueError: as_published | local_steps | leave out",
+    ),
+    "gossip momentum 1": (
+        lambda: dj.detag(0.1, RING, gossip_momentum=1.0),
+        r"ValueError: gossip_momentum | 1.0 | \[0.0, 1.0\)",
+    ),
+    "local steps without params": (
+        updated(dj.detag(0.1, RING, local_steps=2)),
+        "ValueError: detag | params",
+    ),
+    "detag for other workers": (
+        updated(dj.detag(0.1, T.ring(4)), params=True),
+        "ValueError: topology | 4 workers | 8 workers",
     ),
     "local steps 0": (
         lambda: dj.detag(0.1, RING, local_steps=0),
@@ -389,11 +413,11 @@ ALGORITHMS = {
         "ValueError: topology | exponential | symmetric",
     ),
     "detag on a schedule": (
-        lambda: dj.detag(0.1, ONE_PEER, rounds=4),
+        lambda: dj.detag(0.1, ONE_PEER),
         "TypeError: topology | one_peer_ring | static",
     ),
     "detag on a bipartite graph": (
-        lambda: dj.detag(0.1, BIPARTITE, rounds=4),
+        lambda: dj.detag(0.1, BIPARTITE),
         r"ValueError: topology | eigenvalue is -1 | lazy\(0.5\)",
     ),
     "defacto on a schedule": (

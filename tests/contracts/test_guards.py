@@ -68,7 +68,14 @@ def partly(guarded, other):
     return optax.partition({"a": guarded, "b": other}, {"a": "a", "b": "b"})
 
 
-OTHERS = "dsgt", "detag", "beer", "powersgd", "send_less_different_data"
+OTHERS = (
+    "dsgt",
+    "detag_default",
+    "detag",
+    "beer",
+    "powersgd",
+    "send_less_different_data",
+)
 SGD = optax.sgd(0.1)
 SKIPPING = optax.apply_if_finite(SGD, 5)
 PARTLY_GUARDED = {

@@ -335,7 +335,7 @@ def test_a_number_out_of_range_is_refused_where_it_is_known():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["bfloat16", "mixed"])
-@pytest.mark.parametrize("name", ["detag", "defacto"])
+@pytest.mark.parametrize("name", ["detag", "accelerated_tracking", "defacto"])
 def test_a_wider_number_in_the_optimizer(name, dtype, standard_promotion):
     """A float32 rate may widen the state in `init`, but no step changes its dtypes."""
     inject = optax.inject_hyperparams(optax.sgd, hyperparam_dtype=jnp.float32)

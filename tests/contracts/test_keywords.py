@@ -19,9 +19,12 @@ OF_DEF = {"detach": 0.6, "period": 2, "feedback": 0.9, "seed": 1}
 OF_APAM = {"b1": 0.5, "b2": 0.9, "eps": 0.1, "weight_decay": 0.1}
 OF_HUBS = {"rates": 0.6, "shares": [[0.1, 0.15]] * 4, "seed": 1, "tau": 2, "q": 2}
 AXIS = {"axis_name": "data"}
+PUBLISHED = AXIS | {"as_published": True, "rounds": 2}
 # A call, its first arguments, and keywords of which none switches another off.
 CALLS = [
-    (dj.detag, (0.1, RING), AXIS | {"rounds": 2, "when": "phase_end"}),
+    (dj.detag, (0.1, RING), PUBLISHED | {"when": "phase_end"}),
+    (dj.detag, (0.1, RING), PUBLISHED | {"gossip_momentum": 0.2}),
+    (dj.detag, (0.1, RING), PUBLISHED | {"wire_dtype": "bfloat16"}),
     (dj.detag, (0.1, RING), AXIS | {"rounds": 2, "gossip_momentum": 0.2}),
     (dj.detag, (0.1, RING), AXIS | {"rounds": 2, "wire_dtype": "bfloat16"}),
     (dj.detag, (0.1, RING), AXIS | {"local_steps": 3, "gossip_momentum": 0.2}),

@@ -64,7 +64,7 @@ def label(algorithm):
     ]
     options += [
         f"{name}=True"
-        for name in ("streaming", "different_data")
+        for name in ("streaming", "different_data", "as_published")
         if algorithm.arguments.get(name)
     ]
     return algorithm.build.__name__ + (f"({', '.join(options)})" if options else "")

@@ -159,7 +159,8 @@ def test_moments_accumulate():
 def test_long_phases_accumulate(name):
     """A phase's mean gradient is accurate, although each gradient adds little."""
     rounds = 1000
-    tx = getattr(dj, name)(0.1, RING, rounds=rounds)
+    options = {"as_published": True} if name == "detag" else {}
+    tx = getattr(dj, name)(0.1, RING, rounds=rounds, **options)
     ones = jnp.ones((8, 3), jnp.bfloat16)
 
     def body(state, _):

@@ -14,7 +14,7 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from tests.reference import worker_adam
+from tests.reference import default_detag, worker_adam
 from tests.support.registry import ALGORITHMS
 
 pytestmark = pytest.mark.usefixtures("standard_promotion", "optimized")
@@ -22,7 +22,8 @@ RING = dj.topology.ring(4)
 USED = 200  # the first steps, in which all rows occur
 # Only rounding leaves old values in their trackers.
 TRACKING = {
-    "detag": lambda x, **wire: dj.detag(x, RING, rounds=2, **wire),
+    "detag_default": lambda x, **wire: dj.detag(x, RING, **wire),
+    "detag": lambda x, **wire: dj.detag(x, RING, as_published=True, rounds=2, **wire),
     "detag_local_steps": lambda x, **wire: dj.detag(x, RING, local_steps=4, **wire),
     "dsgt": lambda x, **wire: dj.dsgt(x, RING, **wire),
 }
@@ -34,11 +35,12 @@ COMMON = {}
 for _name, _algorithm in ALGORITHMS.items():
     if not _algorithm.variant and _algorithm.build.__name__ not in LEFT_OUT:
         _options = "local_steps", "different_data", "outer", "streaming", "when"
+        _options += ("as_published",)
         _kind = _algorithm.build, *map(_algorithm.arguments.get, _options)
         COMMON.setdefault(_kind, _name)
 OPTIMIZERS = {
     "adamw": optax.adamw(0.01, b2=0.95, weight_decay=0.0),
-    "worker_adamw": dj.worker_adamw(0.01, b2=0.95, weight_decay=0.0, num_workers=4),
+    "worker_adamw": dj.worker_adamw(0.01, b2=0.95, weight_decay=0.0),
 }
 
 
@@ -142,6 +144,10 @@ def test_they_stay_with_a_compressor_that_has_no_zero(name):
     assert idle_drift(COMPRESSED[name], scale=1.0) < 0.02
 
 
+DEFAULT_SETTINGS = default_detag.settings(RING.matrix)
+DEFAULT_ROUNDS = default_detag.phase_matrix(RING.matrix, *DEFAULT_SETTINGS)
+
+
 def in_float64(name, adamw, steps):
     """Returns the last rare rows, by the equations of the pages, without any mask."""
     counts, wanted = problem(steps)
@@ -155,6 +161,10 @@ def in_float64(name, adamw, steps):
         if name == "dsgt":
             y, last = mixed(y, 1) + gradient - last, gradient
             x = mixed(x, 1) + adamw(y, x)
+        elif name == "detag_default":
+            y = np.tensordot(DEFAULT_ROUNDS, gradient + correction, 1)
+            correction = y - gradient
+            x = mixed(x + adamw(y, x), 1)
         elif name == "detag":
             total = total + gradient / 2
             if t % 2 == 0:
@@ -170,7 +180,8 @@ def in_float64(name, adamw, steps):
 
 PLAIN_ROUNDS = {"rounds": 2, "gossip_momentum": 0.0}
 BY_THE_PAGES = {
-    "detag": lambda x: dj.detag(x, RING, **PLAIN_ROUNDS),
+    "detag_default": lambda x: dj.detag(x, RING),
+    "detag": lambda x: dj.detag(x, RING, as_published=True, **PLAIN_ROUNDS),
     "detag_local_steps": lambda x: dj.detag(x, RING, local_steps=4, **PLAIN_ROUNDS),
     "dsgt": lambda x: dj.dsgt(x, RING, order="combine_then_adapt"),
 }
@@ -183,7 +194,9 @@ def test_they_follow_a_reference_in_float64_for_20_000_steps(name, n):
     options = {"b2": 0.95, "weight_decay": 0.01}
     optimizer = optax.adamw(0.01, **options)
     if n > 1:
-        optimizer = dj.worker_adamw(0.01, num_workers=n, **options)
+        optimizer = dj.worker_adamw(0.01, **options)
+    if n > 1 and name == "detag_default":
+        n = default_detag.tracker_variance(RING.matrix, *DEFAULT_SETTINGS)
     expected = in_float64(name, worker_adam.worker_adamw(0.01, n, **options), 20_000)
     found = rare_rows(BY_THE_PAGES[name](optimizer), 20_000)[-1]
     np.testing.assert_allclose(found, expected, atol=1e-3)

@@ -43,7 +43,8 @@ def assert_same(library, plain):
 
 @pytest.mark.parametrize(("when", "eta"), [("every_step", 0.4), ("phase_end", 0)])
 def test_detag(layout, when, eta):
-    tx = dj.detag(0.1, dj.topology.ring(8), rounds=3, gossip_momentum=eta, when=when)
+    options = {"rounds": 3, "gossip_momentum": eta, "when": when}
+    tx = dj.detag(0.1, dj.topology.ring(8), as_published=True, **options)
     assert_same(trained(tx, layout, 15), trained(twin("detag")(0.1, 3, eta), layout, 5))
 
 

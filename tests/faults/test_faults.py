@@ -158,7 +158,8 @@ ALGORITHMS = {
     "d_psgd, before": lambda rate: dj.d_psgd(rate, RING, order="combine_then_adapt"),
     "dsgt": lambda rate: dj.dsgt(rate, RING),
     "dsgt, before": lambda rate: dj.dsgt(rate, RING, order="combine_then_adapt"),
-    "detag": lambda rate: dj.detag(rate, RING, rounds=3),
+    "detag": lambda rate: dj.detag(rate, RING),
+    "detag, published": lambda rate: dj.detag(rate, RING, as_published=True, rounds=3),
     "detag, at the end": lambda rate: dj.detag(rate, RING, rounds=3, when="phase_end"),
     "detag, local": lambda rate: dj.detag(rate, RING, rounds=3, local_steps=2),
     "choco": lambda rate: dj.choco_sgd(
@@ -231,7 +232,9 @@ def test_missing_workers_change_the_run(name, x64):
 
 @pytest.mark.slow
 @pytest.mark.sample(2)
-@pytest.mark.parametrize("name", ["d_psgd", "detag", "choco", "choco, linear"])
+@pytest.mark.parametrize(
+    "name", ["d_psgd", "detag", "detag, published", "choco", "choco, linear"]
+)
 def test_runs_converge_with_missing_workers(name, x64):
     """They reach the optimum of the mean loss as closely as with all workers."""
     optimum = np.random.default_rng(0).normal(size=(8, 6))

@@ -51,7 +51,7 @@ COUNTING = {
     "random_block": dj.detached_sgd(
         optax.sgd(0.1, momentum=0.9), BLOCK, variant="DEF-A"
     ),
-    "detag": dj.detag(0.1, RING, rounds=3),
+    "detag": dj.detag(0.1, RING, as_published=True, rounds=3),
     "hidden in a chain": optax.chain(optax.clip(1.0), dj.d_psgd(0.1, ONE_PEER)),
 }
 

@@ -20,7 +20,8 @@ pytestmark = pytest.mark.usefixtures("repository_on_path")
 
 
 NAMES = ["all_reduce_sgd", "d_psgd_one_peer", "d2", "dsgt_schedule", "detagm"]
-NAMES += ["mll_sgd_two_hubs", "diloco", "sgp", "detag_local_steps", "weight_prediction"]
+NAMES += ["detag_default", "detag_local_steps"]
+NAMES += ["mll_sgd_two_hubs", "diloco", "sgp", "weight_prediction"]
 
 
 @pytest.mark.slow

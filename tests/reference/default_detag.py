@@ -30,7 +30,7 @@ def tracker_variance(W, rounds, eta):
     gradients has the variance 1 / n.
 
     With Q = P - 1 1^T / n, the mean contributes 1, and the rest is
-    tr(Q^2 + Q^2 (I - Q)^2 (I - Q^2)^-1) = 2 tr(Q^2 (I + Q)^-1), if the series converges.
+    tr(Q^2 + Q^2 (I - Q)^2 (I - Q^2)^-1) = 2 tr(Q^2 (I + Q)^-1), if the sum converges.
     """
     n = len(W)
     Q = phase_matrix(W, rounds, eta) - 1 / n

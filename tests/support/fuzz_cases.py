@@ -20,6 +20,7 @@ from tests.reference import (
     asynchronous,
     averaging,
     compression,
+    default_detag,
     gossip,
     local_updates,
     send_less,
@@ -392,6 +393,14 @@ ALGORITHMS = {
         },
         lambda g, x, s, rounds, momentum, when: tracking.detag(
             *(g, x, s.topology.lazy(0.5).matrix, RATE, STEPS, rounds, momentum or 0.0)
+        ),
+        _lazy,
+    ),
+    "detag_choosing": Algorithm(
+        {"rounds": only(None, 1, 3), "momentum": MOMENTUM},
+        lambda g, x, s, rounds, momentum: default_detag.detag(
+            *(g, x, s.topology.lazy(0.5).matrix, RATE, STEPS, rounds),
+            momentum=momentum or 0.0,
         ),
         _lazy,
     ),

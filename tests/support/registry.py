@@ -17,6 +17,7 @@ from tests.reference import (
     asynchronous,
     averaging,
     compression,
+    default_detag,
     flat,
     flat_streaming,
     gossip,
@@ -176,7 +177,7 @@ def _d_psgd(topology, order):
 
 def _worker_adamw(topology):
     def local(learning_rate):
-        return dj.worker_adamw(learning_rate, weight_decay=0.1, num_workers=8)
+        return dj.worker_adamw(learning_rate, weight_decay=0.1)
 
     return _algorithm(
         dj.d_psgd,
@@ -202,7 +203,21 @@ def _dsgt(topology, order):
     )
 
 
-def _detag(topology, rounds, momentum, when):
+def _default_detag(topology, momentum, models_sent, **options):
+    settings = options.get("rounds"), options.get("gossip_momentum")
+    return _algorithm(
+        dj.detag,
+        lambda g, x, lr, steps: default_detag.detag(
+            g, x, topology.matrix, lr, steps, *settings, momentum or 0.0
+        ),
+        local=momentum_sgd(momentum),
+        sent=(models_sent * 40,),
+        topology=topology,
+        **options,
+    )
+
+
+def _published_detag(topology, rounds, momentum, **options):
     return _algorithm(
         dj.detag,
         lambda g, x, lr, steps: tracking.detag(
@@ -211,8 +226,9 @@ def _detag(topology, rounds, momentum, when):
         local=momentum_sgd(momentum),
         calls=rounds,
         topology=topology,
+        as_published=True,
         rounds=rounds,
-        when=when,
+        **options,
     )
 
 
@@ -819,9 +835,15 @@ ALGORITHMS = {
     "dsgt_atc": _dsgt(RING, ATC),
     "dsgt_schedule": _dsgt(SCHEDULE, CTA),
     "dsgt_atc_one_peer": _dsgt(ONE_PEER, ATC),
-    "detag": _detag(RING, 4, None, "every_step"),
-    "detagm": _detag(RING, 3, 0.9, "every_step"),
-    "detagm_phase_end": _detag(RING, 3, 0.9, "phase_end"),
+    # Each neighbor gets the tracker in each round, here three, and the model once.
+    "detag_default": _default_detag(RING, 0.5, 2 * (3 + 1)),
+    "detag_default_lazy": _default_detag(RING.lazy(0.25), None, 2 * (7 + 1)),
+    "detag_default_given": _default_detag(
+        RING, None, 2 * (2 + 1), rounds=2, gossip_momentum=0.1
+    ),
+    "detag": _published_detag(RING, 4, None),
+    "detagm": _published_detag(RING, 3, 0.9),
+    "detagm_phase_end": _published_detag(RING, 3, 0.9, when="phase_end"),
     "detag_local_steps": _local_detag(RING, 2, 3, 0.5),
     "defacto": _defacto(RING, None),
     "defacto_tree": _defacto(dj.topology.path(8), 2),
@@ -996,6 +1018,8 @@ VARIANTS = (
     "hl_sgd_uneven",
     "apam_delayed",
     "qg_dsgdm_schedule",
+    "detag_default_lazy",
+    "detag_default_given",
 )
 
 
@@ -1023,6 +1047,7 @@ _mark(
     *("dsgt", "dsgt_atc", "dsgt_schedule", "detag", "detagm", "detagm_phase_end"),
     *("choco_sgd_top_one", "choco_sgd_quantize", "choco_sgd_cta", "beer", "beer_top_k"),
     *("local_sgd", "fed_prox", "diloco_streaming", "noloco", "noloco_streaming"),
+    *("detag_default", "detag_default_lazy", "detag_default_given"),
     *("detag_local_steps", "worker_adamw"),
     takes_active=True,
 )

@@ -19,7 +19,7 @@ NEW_FILE_SECONDS = 30
 SLOW_FOLDERS = "benchmarks", "experiments", "engine", "launch", "processes"
 # A sample of the registry begins with the papers and the recommended calls.
 CENTRAL = {
-    *("detagm", "def_a_block", "d_grab", "apam", "mll_sgd"),
+    *("detag_default", "detagm", "def_a_block", "d_grab", "apam", "mll_sgd"),
     *("send_less", "send_less_streaming", "send_less_flat"),
     "send_less_flat_streaming",
 }

@@ -61,8 +61,10 @@ ENTRANTS = {
     "all_reduce_sgd": Entrant(
         lambda base: dj.all_reduce_sgd(base), weighs_steps_alike=True
     ),
-    "DeTAG": Entrant(
-        lambda base: dj.detag(base, RING, rounds=2), weighs_steps_alike=True
+    "DeTAG": Entrant(lambda base: dj.detag(base, RING), weighs_steps_alike=True),
+    "DeTAG, as published": Entrant(
+        lambda base: dj.detag(base, RING, as_published=True, rounds=2),
+        weighs_steps_alike=True,
     ),
     "DeTAG, local steps": Entrant(
         lambda base: dj.detag(base, RING, local_steps=4), weighs_steps_alike=True

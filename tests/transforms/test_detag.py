@@ -37,12 +37,12 @@ def path_of(tx, n, steps):
     ],
     ids=str,
 )
-@pytest.mark.parametrize("local_steps", [None, 4])
-def test_the_default_rounds_converge(topology, rounds, local_steps):
+@pytest.mark.parametrize("form", [{"as_published": True}, {"local_steps": 4}], ids=str)
+def test_the_default_rounds_of_a_phase_converge(topology, rounds, form):
     n, steps = topology.num_workers, 400 * rounds
-    path = path_of(dj.detag(0.01, topology, local_steps=local_steps), n, steps)
+    path = path_of(dj.detag(0.01, topology, **form), n, steps)
     assert abs(path[:, -1]).max() < 1e-3
-    explicit = dj.detag(0.01, topology, rounds=rounds, local_steps=local_steps)
+    explicit = dj.detag(0.01, topology, rounds=rounds, **form)
     np.testing.assert_array_equal(path, path_of(explicit, n, steps))
 
 
@@ -76,7 +76,8 @@ def test_the_negative_curvature_that_four_local_steps_bear(
 
 
 FORMS = {
-    "every_step": {"rounds": 2},
+    "default": {},
+    "every_step": {"rounds": 2, "as_published": True},
     "phase_end": {"rounds": 2, "when": "phase_end"},
     "local_steps": {"local_steps": 2},
 }

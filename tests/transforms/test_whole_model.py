@@ -58,7 +58,8 @@ OPTIMIZERS = {
 }
 ALGORITHMS = {
     "all_reduce_sgd": dj.all_reduce_sgd,
-    "detag": lambda x: dj.detag(x, RING, local_steps=2),
+    "detag": lambda x: dj.detag(x, RING),
+    "detag, local steps": lambda x: dj.detag(x, RING, local_steps=2),
     "accumulate": lambda x: dj.accumulate(dj.local_sgd(x, period=2), 1),
     "asynchronous": lambda x: dj.asynchronous(x, dj.traces.round_robin(2, 8)),
     "outer": lambda x: dj.diloco(0.1, period=2, outer=x),
@@ -158,7 +159,7 @@ def traced(tx):
     "optimizer",
     [
         optax.adamw(optax.cosine_decay_schedule(0.1, 9), mu_dtype="bfloat16"),
-        with_master_weights(dj.worker_adamw(0.1, num_workers=2)),
+        with_master_weights(dj.worker_adamw(0.1)),
         optax.chain(optax.zero_nans(), optax.clip(1.0), optax.lion(0.1)),
         optax.flatten(optax.adam(0.1)),
         optax.apply_if_finite(optax.radam(0.1), 3),

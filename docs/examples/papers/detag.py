@@ -1,4 +1,4 @@
-"""DeTAG on a ring, in plain optax."""
+"""The published DeTAG on a ring, in plain optax."""
 
 import jax
 import optax

@@ -91,7 +91,11 @@ def _methods(
         "D2": lambda run: dj.d2(sgd(run), ring),
         "DSGT": lambda run: dj.dsgt(sgd(run), ring),
         "DeTAG": lambda run: dj.detag(
-            sgd(run, rounds), ring, rounds=rounds, gossip_momentum=eta
+            sgd(run, rounds),
+            ring,
+            as_published=True,
+            rounds=rounds,
+            gossip_momentum=eta,
         ),
     }
     published = {
