@@ -16,7 +16,6 @@ FAST_COMPILING = (
 )
 XLA_FLAGS = {
     "papers": f"{FAST_COMPILING} --xla_force_host_platform_device_count=8",
-    "quick": FAST_COMPILING,
 }
 
 

@@ -13,7 +13,6 @@ import tyro
 from experiments import folders, named_runs, report
 from experiments.errors import UsageError, check_among, renamed
 from experiments.papers import claims, first_look, successors
-from experiments.papers.adamw import options as adamw
 from experiments.papers.apam import command as apam
 from experiments.papers.d_grab import command as d_grab
 from experiments.papers.def_a import command as def_a
@@ -21,8 +20,7 @@ from experiments.papers.detag import command as detag
 from experiments.papers.detag import synthetic
 from experiments.papers.detag.spectral_gap import command as spectral_gap
 from experiments.papers.mll_sgd import command as mll_sgd
-from experiments.quality import command as quality
-from experiments.quality import flat, pace, quick, sizes, slow_links
+from experiments.quality import flat, pace, sizes, slow_links
 from experiments.relatives import (
     async_diloco,
     beer,
@@ -48,10 +46,8 @@ def _imported_late(module: str) -> Callable[..., Any]:
 # `RunOptions`, the function also receives an output that the command line closes.
 COMMANDS: dict[str, tuple[type, Callable[..., Any]]] = {
     "papers": (first_look.Papers, first_look.run),  # first, so that new users find it
-    "quick": (quick.Quick, quick.run),
     "algorithms": (compare.Algorithms, compare.list_algorithms),
     "reproduce": (reproduce.Reproduce, _imported_late("reproduce.command")),
-    "adamw": (adamw.AdamW, _imported_late("papers.adamw.comparison")),
     "apam": (apam.Apam, apam.run),
     "async-diloco": (async_diloco.AsyncDiLoCo, async_diloco.run),
     "beer": (beer.Beer, beer.run),
@@ -67,7 +63,6 @@ COMMANDS: dict[str, tuple[type, Callable[..., Any]]] = {
     "one-label": (one_label.OneLabel, one_label.run),
     "pace": (pace.Pace, pace.run),
     "published": (published.Published, published.run),
-    "quality": (quality.Quality, quality.run),
     "sizes": (sizes.Sizes, sizes.run),
     "flat": (flat.Flat, flat.run),
     "spectral-gap": (spectral_gap.SpectralGap, spectral_gap.run),

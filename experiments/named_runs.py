@@ -65,18 +65,12 @@ RUNS = {
     ),
     "suite-32-workers": _suite(f"{_LARGER} ring one-peer --workers 32"),
     "suite-longer": _suite(f"{_LARGER} flat-200 --steps 4000"),
-    "quality": Run(
-        f"quality --data-dir {FOLDER}",
-        ("quality", "causes"),
-        (("quality.png", "quality.png"),),
-    ),
     "worth": Run("worth", ("all_reduces", "worth")),
     "flat": Run(f"flat --data-dir {FOLDER}", ("all_reduces", "worth")),
     "pace": Run("pace", ("all_reduces", "worth")),
     "sizes": Run("sizes", ("all_reduces", "worth")),
     **{f"claims-{x}": _claims(x) for x in ("def", "apam", "mll-sgd")},
     "claims-d-grab": _claims("d-grab", "d_grab.png"),
-    "adamw": Run(f"adamw --data-dir {FOLDER}", ("shares",)),
     "compare": Run("compare", ("compare",), (("compare.png", "compare.png"),)),
     "detag": Run("detag --evaluations 40", ("equal_bytes",)),
     "detag-mnist": Run(

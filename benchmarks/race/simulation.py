@@ -31,7 +31,7 @@ CHUNK = 4096  # entries, among which SparseLoCo chooses
 def texts(task: Task, dictionary: Path) -> data.Data:
     """Returns the text of all machines. A seed's batches are the same in every run."""
     folders = data.Folders(dictionary, dictionary)
-    whole = data.texts([task.text], CONTEXT, folders, MACHINES)
+    whole = data.texts(task.text, CONTEXT, folders, MACHINES)
     drawn = functools.lru_cache(1)(lambda seed: whole.batches(seed, MOST_STEPS))
 
     def batches(seed: int, steps: int) -> data.Examples:
@@ -101,7 +101,7 @@ def simulator(
     described = tasks.Task(
         model_of(task), lambda *_: text, algorithm, settings["rate"], updates, machines
     )
-    train = trainer(described, tasks.Variant(program, lambda tx: tx), text)
+    train = trainer(described, tasks.Method(program, lambda tx: tx), text)
     usual = {name: settings[name] for name in ("rate", "decay")}
     return lambda seed, **tried: train(seed=seed, **usual | tried)[0].loss
 

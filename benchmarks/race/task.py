@@ -1,6 +1,6 @@
 """What every program of the race trains. It imports neither JAX nor PyTorch."""
 
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 MACHINES = 8
 STEP_SECONDS = 0.1  # to which every step is padded
@@ -23,7 +23,7 @@ WARMUP = 0.05  # share of the steps, after which the rate falls linearly to 0
 class Task(NamedTuple):
     """A transformer that learns the characters of a text."""
 
-    text: str  # a name of `experiments.quality.data.texts`
+    text: Literal["dictionary", "python"]
     width: int
     layers: int
     heads: int

@@ -32,7 +32,7 @@ import decentral_jax as dj
 from benchmarks.sites.network import Network, slow_links
 from experiments.quality import training, worth
 from experiments.quality.data import BATCH_TEXTS, Folders
-from experiments.quality.measuring import best_rate
+from experiments.quality.rates import best_rate
 from experiments.quality.tasks import ALONE
 from experiments.support import command
 from experiments.support.tables import print_table

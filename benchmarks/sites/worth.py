@@ -29,8 +29,8 @@ from benchmarks.sites.network import slow_links
 from experiments.quality import training, worth
 from experiments.quality.data import Folders
 from experiments.quality.links import flat_rule_of_sites
-from experiments.quality.measuring import best_rate
-from experiments.quality.tasks import ALONE, Task, Variant
+from experiments.quality.rates import best_rate
+from experiments.quality.tasks import ALONE, Method, Task
 from experiments.support import command
 from experiments.support.tables import print_table
 from experiments.training.resuming import Memory
@@ -119,7 +119,7 @@ def beside_simulation(
         exchange = dj.stream_changes(
             period=period, fragments=FRAGMENTS, delay=delay, num_steps=steps
         )
-    method = Variant("sites", lambda tx: optax.chain(tx, exchange))
+    method = Method("sites", lambda tx: optax.chain(tx, exchange))
     contender = worth.Contender(method, sites)
     if options.outer == "flat":
         method = worth.with_less_decay(method, sites)

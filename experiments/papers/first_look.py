@@ -49,7 +49,7 @@ PAPER_STYLE = styles.Style(*styles.COLORS[0], "circle", "solid")
 VARIANT_STYLE = styles.Style(*styles.COLORS[4], "triangle-up", "dash")
 BASELINE_STYLE = styles.Style(*styles.BLACK, "square", "dot")
 
-NEXT = "For what a slow network costs, run: python -m experiments quick"
+NEXT = "To compare them on your own model, see docs/compare.md"
 
 # Methods compile side by side, but take turns to run: two programs whose collectives
 # wait for the same devices could block each other.

@@ -1,4 +1,4 @@
-"""What the flat rule is worth, beside the rule of streaming sites."""
+"""What the flat rule is worth, beside the adaptive rule of sites."""
 
 import dataclasses
 import functools
@@ -7,11 +7,11 @@ from pathlib import Path
 from experiments import report, settings
 from experiments.errors import UsageError, check_among
 from experiments.quality import worth
-from experiments.quality.data import VOCABULARY, pictures
-from experiments.quality.tasks import ALL_REDUCE, TASKS
+from experiments.quality.data import VOCABULARY, mnist
+from experiments.quality.tasks import ALL_REDUCE, Task
 from experiments.quality.worth import LONG_TASKS, Comparison, Contender
 from experiments.training import optimizers
-from experiments.training.models import CausalCNN
+from experiments.training.models import CausalCNN, PatchCNN
 
 WORKERS = worth.COUNTS[-1]
 # The rates of 1, 2, 4, and 8 workers that `python -m experiments worth` finds.
@@ -32,8 +32,10 @@ FLAT_TASKS = {
         model=CausalCNN(VOCABULARY), rate=0.01, steps=9600
     ),
     # Eight workers see each image once.
-    "digits": TASKS["mnist"]._replace(
-        data=functools.partial(pictures, "mnist", False, batch=4),
+    "digits": Task(
+        PatchCNN(10),
+        mnist,
+        optimizers.momentum_sgd,
         rate=0.0125,
         steps=1800,
         brief=True,

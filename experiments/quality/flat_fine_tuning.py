@@ -25,7 +25,7 @@ from experiments import pages, report
 from experiments.data import bert, encoders
 from experiments.quality import worth
 from experiments.quality.data import Data, Folders
-from experiments.quality.tasks import Method, Task
+from experiments.quality.tasks import Task
 from experiments.support import command
 from experiments.training import optimizers
 from experiments.training.resuming import Memory
@@ -113,7 +113,6 @@ def comparisons(
     flat = worth.flat_job(RATIO, steps)
     contenders = {
         "flat, rate of one": worth.Contender(flat, WORKERS, True, rate="one"),
-        "send_less": worth.Contender(Method("send_less", RATIO), WORKERS, True),
     }
     tagger = Tagger(model.heads, model.epsilon)
     return {

@@ -21,7 +21,7 @@ from experiments import pages, report
 from experiments.quality import flat_fine_tuning
 from experiments.quality.data import Folders
 from experiments.quality.flat import FLAT_TASKS
-from experiments.quality.tasks import Task, Variant
+from experiments.quality.tasks import Method, Task
 from experiments.quality.training import trainer
 from experiments.quality.worth import with_less_decay
 from experiments.support import command
@@ -45,7 +45,7 @@ RATES = {
 }
 
 
-def at_equal_bytes(task: Task, params: optax.Params) -> list[Variant]:
+def at_equal_bytes(task: Task, params: optax.Params) -> list[Method]:
     """Returns the rule without fragments, with the nearest period, and with them."""
 
     def in_fragments(tx: optax.GradientTransformation) -> optax.GradientTransformation:
@@ -65,8 +65,8 @@ def at_equal_bytes(task: Task, params: optax.Params) -> list[Variant]:
         bytes_per_step(at_once(1)) / bytes_per_step(in_fragments(optax.sgd(1)))
     )
     return [
-        Variant("at once", lambda tx: optax.chain(tx, at_once(period))),
-        Variant("in fragments", in_fragments),
+        Method("at once", lambda tx: optax.chain(tx, at_once(period))),
+        Method("in fragments", in_fragments),
     ]
 
 

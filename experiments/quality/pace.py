@@ -9,7 +9,7 @@ from experiments import report
 from experiments.errors import UsageError
 from experiments.quality import worth
 from experiments.quality.links import FRAGMENTS, flat_rule_of_sites
-from experiments.quality.tasks import Variant
+from experiments.quality.tasks import Method
 from experiments.quality.worth import LONG_TASKS, Comparison, Contender
 
 SITES = 4
@@ -53,7 +53,7 @@ class Pace(worth.Options):
             }
             for rule, exchange in exchanges.items():
                 label = f"{SITES} sites, {rule}, {self.steps // period:,} exchanges"
-                method = Variant("sites", lambda tx, x=exchange: optax.chain(tx, x))
+                method = Method("sites", lambda tx, x=exchange: optax.chain(tx, x))
                 contenders[label] = Contender(method, SITES, True, rate="one")
         return Comparison(task, contenders, counts=(1, 2, SITES))
 

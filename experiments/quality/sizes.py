@@ -1,4 +1,4 @@
-"""Whether the worth of eight workers grows or shrinks with the size of the model."""
+"""Whether the worth of eight sites grows or shrinks with the size of the model."""
 
 import dataclasses
 
@@ -9,22 +9,20 @@ from experiments import report, settings
 from experiments.errors import UsageError, check_among
 from experiments.quality import worth
 from experiments.quality.data import BATCH_TEXTS, VOCABULARY
-from experiments.quality.tasks import TASKS, Method, Task, Variant
+from experiments.quality.tasks import LANGUAGE, Task
 from experiments.training.loop import LONGEST
 from experiments.training.models import Transformer
 
 CONTEXT = 32  # that of the language task
 LINK = 50
-RATIO = 200
 # Tuning all rates of the large model would take hours. Only that of one worker is
 # tuned, and the others have the proportions that `python -m experiments worth` finds.
 RATE_PROPORTIONS = 1, 1, 2, 2
 
-_LANGUAGE = TASKS["language"]
 SIZES = {
-    "small": _LANGUAGE,
-    "medium": _LANGUAGE._replace(model=Transformer(VOCABULARY, 64), rate=0.005),
-    "large": _LANGUAGE._replace(
+    "small": LANGUAGE,
+    "medium": LANGUAGE._replace(model=Transformer(VOCABULARY, 64), rate=0.005),
+    "large": LANGUAGE._replace(
         model=Transformer(VOCABULARY, 128, layers=3), rate=0.0025, brief=True
     ),
 }
@@ -32,7 +30,7 @@ SIZES = {
 
 @dataclasses.dataclass
 class Sizes(worth.Options):
-    """Measures the worth of eight workers at three sizes; takes 90 CPU minutes."""
+    """Measures the worth of eight sites at three sizes; takes 90 CPU minutes."""
 
     sizes: tuple[str, ...] = tuple(SIZES)
     """Names of the models."""
@@ -67,20 +65,13 @@ def num_parameters(task: Task) -> int:
     return sum(x.size for x in jax.tree.leaves(shapes))
 
 
-def contenders(task: Task) -> dict[str, worth.Contender]:
-    """Returns the methods for a slow link. A brief task has only sites."""
-    sites = worth.streaming_sites(LINK, task.workers, task.steps)
-    methods: dict[str, Method | Variant] = {f"sites, link {LINK}": sites}
-    if not task.brief:
-        methods[f"send_less, ratio {RATIO}"] = Method("send_less", RATIO)
-    return {name: worth.Contender(x, is_headline=True) for name, x in methods.items()}
-
-
 def run(options: Sizes, output: report.Output) -> None:
     """Trains, and prints and writes the tables."""
     comparisons = {}
     for task in map(options.task, options.sizes):
         name = f"{num_parameters(task):,} parameters, {task.steps:,} steps"
         rates_like = RATE_PROPORTIONS if task.brief else None
-        comparisons[name] = worth.Comparison(task, contenders(task), rates_like)
+        sites = worth.streaming_sites(LINK, task.workers, task.steps)
+        contenders = {f"sites, link {LINK}": worth.Contender(sites, is_headline=True)}
+        comparisons[name] = worth.Comparison(task, contenders, rates_like)
     worth.write_tables("sizes", comparisons, options, output)

@@ -1,16 +1,16 @@
-"""What eight workers on a slow link are worth, in workers on a perfect network."""
+"""What eight sites with the adaptive rule are worth, on links of several speeds."""
 
 import dataclasses
 
 from experiments import report, settings
 from experiments.errors import UsageError, check_among
 from experiments.quality import worth
-from experiments.quality.tasks import Method, Task
+from experiments.quality.tasks import Task
 
 
 @dataclasses.dataclass
 class Worth(worth.Options):
-    """Measures what eight workers on a slow link are worth; takes about three hours."""
+    """Measures what sites with the adaptive rule are worth; takes under three hours."""
 
     tasks: tuple[str, ...] = tuple(worth.LONG_TASKS)
     """Names of the tasks."""
@@ -19,8 +19,6 @@ class Worth(worth.Options):
     several seeds, and runs on all tasks."""
     workers: tuple[int, ...] = (4, 16)
     """Other numbers of sites than eight, on the first link."""
-    ratios: tuple[int, ...] = (30, 200)
-    """Ratios of dj.send_less."""
     steps: int = 9600
     """Number of steps of every run."""
     seeds: int = 3
@@ -30,13 +28,12 @@ class Worth(worth.Options):
         """Raises UsageError if any option is out of range."""
         super().check()
         check_among("tasks", self.tasks, worth.LONG_TASKS)
-        settings.check_positive(self, "links", "workers", "ratios")
-        # A period of dj.send_less is less than a tenth of its ratio, or one step.
-        fewest = max(2 * max(self.links), max(self.ratios) // 10)
+        settings.check_positive(self, "links", "workers")
+        fewest = 2 * max(self.links)
         if self.steps < fewest:
             raise UsageError(
                 f"steps={self.steps} is too few for one exchange: pass at least "
-                f"{fewest}, or faster links and lower ratios."
+                f"{fewest}, or faster links."
             )
 
     def contenders(self) -> dict[str, worth.Contender]:
@@ -57,12 +54,6 @@ class Worth(worth.Options):
         for workers in self.workers:
             method = worth.streaming_sites(self.links[0], workers, self.steps)
             found[f"{workers} {first}"] = worth.Contender(method, workers)
-        for ratio in self.ratios:
-            for name, method in {
-                "streaming": worth.streaming_job(ratio, self.steps),
-                "send_less": Method("send_less", ratio),
-            }.items():
-                found[f"{name}, ratio {ratio}"] = worth.Contender(method)
         return found
 
     def chosen(self) -> dict[str, Task]:

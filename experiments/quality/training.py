@@ -6,13 +6,12 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 from jax import lax
 
 import decentral_jax as dj
 from experiments.quality.data import Data
-from experiments.quality.tasks import ALONE, Method, Task, Variant
+from experiments.quality.tasks import ALL_REDUCE, ALONE, Method, Task
 from experiments.training.loop import AXIS, LONGEST
 
 WARMUP = 0.05  # share of the steps, after which the rate falls linearly to 0
@@ -22,11 +21,7 @@ class Outcome(NamedTuple):
     """What one run has measured."""
 
     loss: float  # on the test data, of `dj.eval_params`
-    accuracy: float
     fewer_bytes: float  # than the all-reduce, counted in the traced program
-    # Medians of `dj.diagnostics` over the steps, or NaN for other methods.
-    agreement: float
-    residual: float
 
 
 def schedule(rate: float | jax.Array, steps: int) -> optax.Schedule:
@@ -46,7 +41,7 @@ def loss_of(logits: Any, labels: Any) -> jax.Array:
 
 
 def trainer(
-    task: Task, method: Method | Variant, data: Data, pretrained: Any = None
+    task: Task, method: Method, data: Data, pretrained: Any = None
 ) -> Callable[..., tuple[Outcome, Any]]:
     """Returns a function from a rate and a seed to an outcome and the trained model.
 
@@ -58,7 +53,7 @@ def trainer(
     workers = 1 if method == ALONE else task.workers
 
     def algorithm(rate, **others):
-        return method.wrap(task.optimizer(schedule(rate, task.steps), **others), task)
+        return method.wrap(task.optimizer(schedule(rate, task.steps), **others))
 
     # On a CPU, workers that take turns are faster than a batch of them.
     @jax.custom_batching.sequential_vmap
@@ -85,14 +80,10 @@ def trainer(
             params, statistics, opt_state = state
             grads, statistics = gradient(params, statistics, *batch)
             updates, opt_state = tx.update(grads, opt_state, params)
-            numbers = jnp.full(2, jnp.nan)
-            if method.kind == "send_less":
-                logged = dj.diagnostics(opt_state)
-                numbers = jnp.stack([logged["agreement"], logged["residual"]])
             params = optax.apply_updates(params, updates)
-            return (params, statistics, opt_state), numbers
+            return (params, statistics, opt_state), None
 
-        return lax.scan(step, state, batches)
+        return lax.scan(step, state, batches)[0]
 
     advance_all = jax.jit(jax.vmap(advance, (None, 0, 0), axis_name=AXIS))
 
@@ -105,13 +96,13 @@ def trainer(
         models = jax.vmap(common_model, axis_name=AXIS)(*state)
         variables = jax.tree.map(lambda x: x[0], models)
         logits: Any = task.model.apply(variables, inputs)
-        return loss_of(logits, labels), (logits.argmax(-1) == labels).mean(), variables
+        return loss_of(logits, labels), variables
 
     params = pretrained or jax.eval_shape(
         task.model.init, jax.random.key(0), data.test[0][:1]
     )
-    # The traffic of a variant need not repeat, as with a last exchange out of turn.
-    counted = task.steps if isinstance(method, Variant) else None
+    # The traffic of other methods need not repeat, as with a last exchange out of turn.
+    counted = None if method in (ALL_REDUCE, ALONE) else task.steps
     whole, sent = (
         dj.communication_costs(
             tx, params["params"], counted, axis_sizes={AXIS: task.workers}
@@ -122,15 +113,12 @@ def trainer(
 
     def train(rate: float, seed: int, **others: float) -> tuple[Outcome, Any]:
         settings = jax.tree.map(jnp.float32, {"rate": rate, **others})
-        state, logged = start(jax.random.key(seed), pretrained), []
+        state = start(jax.random.key(seed), pretrained)
         examples = data.batches(seed, task.steps)
         for first in range(0, task.steps, each):
             batches = [x[:workers, first : first + each] for x in examples]
-            state, numbers = advance_all(settings, state, batches)
-            logged.append(np.asarray(numbers[0]))
-        loss, accuracy, variables = evaluate(state, *data.test)
-        medians = np.median(np.concatenate(logged), axis=0)
-        numbers = loss, accuracy, whole / sent if whole else 1.0, *medians
-        return Outcome(*map(float, numbers)), variables
+            state = advance_all(settings, state, batches)
+        loss, variables = evaluate(state, *data.test)
+        return Outcome(float(loss), whole / sent if whole else 1.0), variables
 
     return train

@@ -25,8 +25,8 @@ from experiments.quality.links import (
     streaming_delay,
     streaming_of_sites,
 )
-from experiments.quality.measuring import best_rate
-from experiments.quality.tasks import ALL_REDUCE, ALONE, TASKS, Method, Task, Variant
+from experiments.quality.rates import best_rate
+from experiments.quality.tasks import ALL_REDUCE, ALONE, LANGUAGE, Method, Task
 from experiments.quality.training import trainer
 from experiments.training import optimizers, resuming
 from experiments.training.models import Recurrent, Transformer, WindowMLP
@@ -37,32 +37,29 @@ COUNTS = (1, 2, 4, 8)
 # differences between seeds would decide the worth.
 CLEAR_GAIN = 0.01
 
-_LANGUAGE = TASKS["language"]
-_SHORT_TEXTS = functools.partial(texts, ["dictionary"], 16)
+_SHORT_TEXTS = functools.partial(texts, "dictionary", 16)
 LONG_TASKS = {
-    "language": _LANGUAGE,
-    "language-sgd": _LANGUAGE._replace(
+    "language": LANGUAGE,
+    "language-sgd": LANGUAGE._replace(
         optimizer=optimizers.momentum_sgd, rate=0.2, brief=True
     ),
-    "muon": _LANGUAGE._replace(
+    "muon": LANGUAGE._replace(
         model=Transformer(VOCABULARY, width=32, layers=1, heads=2),
         data=_SHORT_TEXTS,
         optimizer=optimizers.muon,
-        held_out=True,
         brief=True,
     ),
-    "mlp": _LANGUAGE._replace(
+    "mlp": LANGUAGE._replace(
         model=WindowMLP(VOCABULARY),
         data=_SHORT_TEXTS,
         optimizer=optax.adam,
         rate=0.005,
         brief=True,
     ),
-    "recurrent": _LANGUAGE._replace(
+    "recurrent": LANGUAGE._replace(
         model=Recurrent(VOCABULARY),
         data=_SHORT_TEXTS,
         optimizer=optimizers.adamw,
-        held_out=True,
         brief=True,
     ),
 }
@@ -71,7 +68,7 @@ LONG_TASKS = {
 class Contender(NamedTuple):
     """A method whose worth is measured."""
 
-    method: Method | Variant
+    method: Method
     workers: int = COUNTS[-1]
     is_headline: bool = False  # whether it has several seeds, and runs on all tasks
     tasks: tuple[str, ...] = ("language",)  # on which it runs otherwise
@@ -99,23 +96,23 @@ class Worths(NamedTuple):
     losses: dict[str, np.ndarray]  # by the names of the methods; the first seeds
 
 
-def sites_with_period(link: int, num_steps: int) -> Variant:
+def sites_with_period(link: int, num_steps: int) -> Method:
     """Returns sites whose round takes as long as two exchanges, as is best for them."""
     exchange = exchange_of_sites(2 * link, link, num_steps)
-    return Variant("sites", lambda tx: optax.chain(tx, exchange))
+    return Method("sites", lambda tx: optax.chain(tx, exchange))
 
 
-def streaming_sites(link: int, workers: int, num_steps: int) -> Variant:
+def streaming_sites(link: int, workers: int, num_steps: int) -> Method:
     """Returns sites that pace themselves."""
     exchange = streaming_of_sites(link, workers, num_steps)
-    return Variant("sites", lambda tx: optax.chain(tx, exchange))
+    return Method("sites", lambda tx: optax.chain(tx, exchange))
 
 
-def flat_sites(link: int, workers: int, num_steps: int) -> Variant:
+def flat_sites(link: int, workers: int, num_steps: int) -> Method:
     """Returns sites with the pace of streaming ones, and the flat rule."""
     delay = streaming_delay(link, workers)
     exchange = flat_rule_of_sites(FRAGMENTS * delay, delay, workers, num_steps)
-    return Variant("sites", lambda tx: optax.chain(tx, exchange))
+    return Method("sites", lambda tx: optax.chain(tx, exchange))
 
 
 def less_decay(
@@ -129,21 +126,15 @@ def less_decay(
     return optax.GradientTransformation(optimizer.init, update)
 
 
-def with_less_decay(method: Variant, divisor: float) -> Variant:
+def with_less_decay(method: Method, divisor: float) -> Method:
     """Returns a method whose optimizer has its weight decay divided."""
-    return Variant(method.kind, lambda tx: method.make(less_decay(tx, divisor)))
+    return Method(method.kind, lambda tx: method.wrap(less_decay(tx, divisor)))
 
 
-def flat_job(ratio: int, num_steps: int) -> Variant:
+def flat_job(ratio: int, num_steps: int) -> Method:
     """Returns `dj.send_less` with the flat rule."""
     options = {"ratio": ratio, "num_steps": num_steps, "outer": "flat"}
-    return Variant("flat", lambda tx: dj.send_less(tx, **options))
-
-
-def streaming_job(ratio: int, num_steps: int) -> Variant:
-    """Returns `dj.send_less` with `streaming=True`."""
-    options = {"ratio": ratio, "num_steps": num_steps, "streaming": True}
-    return Variant("streaming", lambda tx: dj.send_less(tx, **options))
+    return Method("flat", lambda tx: dj.send_less(tx, **options))
 
 
 def measure(

@@ -39,7 +39,6 @@ DISPLAY_ONLY = (
     "named_runs.py",
     "pages.py",
     "progress.py",
-    "quality/summary.py",
     "report.py",
     "styles.py",
     "text_table.py",

@@ -1,6 +1,5 @@
 """The examples that fine-tune a published model load, train, and save it."""
 
-import argparse
 import json
 import sys
 
@@ -8,7 +7,6 @@ import numpy as np
 import pytest
 
 from decentral_jax.sites import __main__ as sites_command
-from experiments.quality import fine_tuning as benchmark
 from experiments.support.examples import load
 
 pytestmark = pytest.mark.slow
@@ -124,19 +122,3 @@ def test_sites_fine_tune_and_continue(
     if options:  # The folder that `--save` has written holds another base model.
         with pytest.raises(ValueError, match="frozen weights"):
             main([*words, f"--model={tmp_path / 'saved'}"])
-
-
-def test_the_benchmark_trains_sites_and_an_all_reduce(
-    tmp_path, monkeypatch, standard_promotion
-):
-    monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")  # for the sites
-    write_gpt2(tmp_path / "model", positions=64)
-    (tmp_path / "text").write_text("0123456789\n" * 1000)
-    options = argparse.Namespace(
-        model=str(tmp_path / "model"), text=tmp_path / "text", steps=40
-    )
-    before = benchmark.untrained(options)["loss"]
-    assert benchmark.all_reduce(options, 4, 0.03)["loss"] < before - 1
-    of_sites = benchmark.sites(options, 0.03)
-    assert of_sites["loss"] < before - 1
-    assert 10 <= of_sites["steps"] <= 40

@@ -72,7 +72,7 @@ Distribution.from_name = without
 @pytest.mark.slow
 def test_without_scikit_learn_one_line_says_what_to_install(tmp_path):
     """The experiments read its digits and its version without importing it."""
-    ended = ran("experiments", "quick", "--out", str(tmp_path), setup=NO_SCIKIT_LEARN)
+    ended = ran("experiments", "papers", "--out", str(tmp_path), setup=NO_SCIKIT_LEARN)
     assert ended.returncode == 1
     (line,) = ended.stderr.splitlines()
     assert line.startswith("error: the experiments need the package scikit-learn, ")

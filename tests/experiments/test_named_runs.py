@@ -24,9 +24,8 @@ def test_the_pages_show_the_tables_of_all_runs():
     expected = {(name, t) for name, run in named_runs.RUNS.items() for t in run.tables}
     # Benchmarks write these:
     expected |= {("race", "headline")}
-    expected |= {("fine-tuning", "worth")}
     expected |= {("flat-fine-tuning", x) for x in ("all_reduces", "worth")}
-    expected |= {("flat-fragments", "losses"), ("calls", "losses")}
+    expected |= {("flat-fragments", "losses")}
     found = [(name, table) for name, table, _ in TABLES.findall(text)]
     raw = [(x.parent.name, x.stem) for x in RAW.glob("*/*.csv")]
     assert sorted(found + raw) == sorted(expected)

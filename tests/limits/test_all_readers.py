@@ -79,8 +79,6 @@ BOUNDED = {
         "processes/_tpus.py": "(device/x).read_text",
         "planning/_reach.py": "Path('/proc/sys/net/ipv4/ip_local_port_range')"
         ".read_text",
-        "experiments/papers/adamw/comparison.py": "(EXAMPLES/'five_papers.py')"
-        ".read_text",
         "experiments/html_report.py": "STYLE_SHEET.read_text CODE.read_text",
         "experiments/pages.py": "page.read_text",
         "experiments/training/provenance.py": "file.read_text "

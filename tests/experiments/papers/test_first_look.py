@@ -25,7 +25,7 @@ def test_the_five_train_on_eight_devices_beside_their_baselines(tmp_path):
     variables = os.environ | {"XLA_FLAGS": ""}
     printed = subprocess.check_output(words, cwd=ROOT, env=variables, text=True)
     assert "8 on 8 devices" in printed
-    assert printed.endswith("python -m experiments quick\n")
+    assert printed.endswith("see docs/compare.md\n")
     losses = re.findall(r" (\d\.\d{3}) ±", printed)
     assert len(losses) == 13
     assert max(map(float, losses)) < 0.7 * np.log(10)

@@ -21,7 +21,7 @@ def test_each_contender_gets_the_rate_that_it_asks_for(tmp_path, monkeypatch):
 
         def train(rate, seed):
             rates.append((method.kind, rate))
-            return Outcome(abs(np.log(rate / best)) + rate, 0, 0, 0, 0), None
+            return Outcome(abs(np.log(rate / best)) + rate, 0), None
 
         return train
 

@@ -48,7 +48,7 @@ def test_one_worker_with_all_batches_is_the_all_reduce(standard_promotion):
 
 def test_given_rates_are_scaled_by_the_best_one_of_one_worker(tmp_path, monkeypatch):
     def train(rate, seed):
-        return Outcome(abs(np.log(rate / 0.04)), 0, 0, 0, 0), None
+        return Outcome(abs(np.log(rate / 0.04)), 0), None
 
     monkeypatch.setattr(worth, "trainer", lambda *_: train)
     task = SimpleNamespace(data=lambda *_: random_text(), workers=8, rate=0.01)
@@ -64,7 +64,7 @@ def test_given_rates_are_scaled_by_the_best_one_of_one_worker(tmp_path, monkeypa
 
 
 @pytest.mark.slow
-def test_the_command_gives_a_brief_model_one_seed_and_only_sites(
+def test_the_command_gives_a_brief_model_one_seed(
     tmp_path, monkeypatch, standard_promotion
 ):
     words = np.random.default_rng(0).choice(["one ", "two ", "three "], 100_000)

@@ -103,7 +103,7 @@ def test_the_command_writes_both_tables(tmp_path, monkeypatch, standard_promotio
     (tmp_path / "gcide.dict.dz").write_bytes(gzip.compress("".join(words).encode()))
     tiny = worth.LONG_TASKS["language"]._replace(model=Transformer(96, 8, 1, 1))
     monkeypatch.setitem(worth.LONG_TASKS, "language", tiny)
-    arguments = "worth --tasks language --links 2 3 --ratios 30 --steps 40 --seeds 2"
+    arguments = "worth --tasks language --links 2 3 --steps 40 --seeds 2"
     arguments += " --workers 2"
     folders = "--dictionary-dir", str(tmp_path), "--out", str(tmp_path / "out")
     commands.run(commands.parse([*arguments.split(), *folders]))
@@ -113,9 +113,8 @@ def test_the_command_writes_both_tables(tmp_path, monkeypatch, standard_promotio
     methods = [f"sites{x}, link {k}" for k in (2, 3) for x in ("", " with a period")]
     methods += ["sites, link 2, less decay"]
     methods += ["2 sites, link 2"]
-    methods += ["streaming, ratio 30", "send_less, ratio 30"]
     assert [row[1] for row in rows] == methods
-    assert ["±" in row[2] for row in rows] == [True] * 2 + [False] * 6
+    assert ["±" in row[2] for row in rows] == [True] * 2 + [False] * 4
 
 
 def test_a_run_without_an_exchange_is_refused():

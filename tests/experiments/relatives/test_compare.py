@@ -5,12 +5,10 @@ import re
 
 import jax.numpy as jnp
 import numpy as np
-import optax
 import pytest
 
 import decentral_jax as dj
 from experiments import catalog, report, settings
-from experiments.quality import tasks
 from experiments.relatives import compare, language
 from experiments.training import loop, models, results
 from tests.support.experiment_files import read_charts
@@ -236,7 +234,7 @@ def test_models_that_the_documentation_names():
 
 
 def test_all_synchronous_algorithms_are_compared(monkeypatch):
-    """Two of them among those for language models, and one by its own suite."""
+    """Two of them among those for language models. The suite has `send_less`."""
     called = set()
 
     def record(name, real, *args, **kwargs):
@@ -250,6 +248,5 @@ def test_all_synchronous_algorithms_are_compared(monkeypatch):
     methods = language.entries(8, iterations=10, period=5)
     for entry in (catalog.everything(topology, rounds=2) | methods).values():
         entry.make(0.1)
-    tasks.Method("send_less", 30).wrap(optax.sgd(0.1), tasks.TASKS["language"])
-    left_out = {"apam", "d_grab"}
+    left_out = {"apam", "d_grab", "send_less"}
     assert set(dj.algorithms.__all__) - called == left_out

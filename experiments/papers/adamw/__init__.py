@@ -1,1 +1,0 @@
-"""The five papers and their rivals, in a Flax program with AdamW."""
