@@ -243,42 +243,6 @@ def topologies() -> str:
     return table("graph | messages per round | models sent to agree", *rows)
 
 
-def ratios() -> str:
-    """Returns the ranges of what `dj.send_less` has cost on the measured tasks."""
-    tasks = rows_of(DOCS, "quality/quality")
-    # Further language models have run at some of the ratios.
-    further: dict[str, list[float]] = {"30": [], "200": [], "1000": []}
-    for run in "worth", "sizes":
-        eight = {
-            row[0]: row[-1].split()[0] for row in rows_of(DOCS, f"{run}/all_reduces")
-        }
-        for task, method, loss, *_ in rows_of(DOCS, f"{run}/worth"):
-            if ratio := re.fullmatch(r"send_less, ratio (\d+)", method):
-                rise = float(loss.split()[0]) / float(eight[task]) - 1
-                further[ratio[1]].append(round(100 * rise, 1))
-    rows = []
-    for label, is_different, measure, unit in (
-        ("similar | loss of language models", False, "loss", "%"),
-        ("similar | accuracy on images, in points", False, "accuracy", ""),
-        ("different texts | loss of a language model", True, "loss", "%"),
-        ("different classes | accuracy on images, in points", True, "accuracy", ""),
-    ):
-        costs = [
-            [float(cell.split()[0].rstrip("%")) for cell in task[4:7]]
-            for task in tasks
-            if task[0].startswith("own-") == is_different and task[1] == measure
-        ]
-        columns = [list(column) for column in zip(*costs, strict=True)]
-        if measure == "loss" and not is_different:
-            columns = [x + y for x, y in zip(columns, further.values(), strict=True)]
-        cells = [
-            " to ".join(f"{x:+.1f}" for x in sorted({min(column), max(column)})) + unit
-            for column in columns
-        ]
-        rows.append(" | ".join([label, *cells]))
-    return table("workers' data | measure | ratio 30 | ratio 200 | ratio 1,000", *rows)
-
-
 def slopes() -> str:
     """Returns how iterations grow as the spectral gap shrinks, at the middle target."""
     *measured, _bound = rows_of(DOCS, "spectral-gap/slopes")
@@ -290,7 +254,6 @@ def slopes() -> str:
 
 
 TABLES = {
-    "ratios": ratios,
     "slopes": slopes,
     "averages": averages,
     "gossip": gossip,
