@@ -7,7 +7,7 @@ machines, it tests two local processes, or the processes of the job that it runs
 
 `--step train:step` times a function of your own, `step()` in `train.py`, which takes a
 training step on one machine and returns the parameters. With it, or with `--parameters`
-and `--compute`, the command predicts seconds and bytes per step of each algorithm.
+and `--compute`, the command predicts the time to the same loss, and names one call.
 """
 
 import argparse
@@ -161,7 +161,7 @@ def _advise(options: argparse.Namespace, names: Sequence[str]) -> None:
         different_data=options.different_data,
         optimizer=optax.adamw(1e-3),
     )
-    _say(f"optimizer = optax.adamw(1e-3)  # or yours\n{found}")
+    _say(f"with AdamW, to the final loss of an all-reduce:\n{found}")
 
 
 def _end_late() -> None:

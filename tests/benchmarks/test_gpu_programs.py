@@ -14,7 +14,6 @@ from benchmarks.compiled.algorithms import algorithms, papers
 from benchmarks.compiled.programs import programs, size_of
 from benchmarks.speed.turns import hundred_resnets
 from benchmarks.support.recommended import CALLS
-from decentral_jax.planning._overlap import hidden_share
 from decentral_jax.workers import _compiler_options
 from decentral_jax.workers._overlap import OVERLAP_OPTIONS
 from tests.support.registry import ALGORITHMS
@@ -152,17 +151,18 @@ def test_gossip_travels_beside_the_gradient():
     assert step.kernels().overlap() < 1.1
 
 
-@pytest.mark.parametrize("name", ["send_less", "Streaming DiLoCo, period 16"])
-def test_the_planner_counts_the_overlap_of_the_programs(name, monkeypatch):
+@pytest.mark.parametrize(
+    ("name", "share"), [("send_less", 0.5), ("Streaming DiLoCo, period 16", 1.0)]
+)
+def test_a_share_of_a_streamed_exchange_travels_beside_the_gradient(name, share):
+    """The flat rule's exchange has two stages, of which XLA hides only one."""
     tx = (algorithms(8) | papers(8))[name].make()
     is_periodic = name != "send_less"
     steps = programs(tx, [LAYER] * 4, loss, on_gpus(), 2**18, specialize=is_periodic)
     hidden = 2 - max(step.kernels().overlap() for step in steps)
-    monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
-    assert hidden_share(not is_periodic) < hidden + 0.1
     # An older XLA hides messages in this model, but hardly any in a transformer.
     if _compiler_options.starts_early():
-        assert hidden_share(not is_periodic) > hidden - 0.1
+        assert hidden == pytest.approx(share, abs=0.1)
 
 
 def test_specialized_steps_do_not_stop_the_host():

@@ -42,4 +42,4 @@ def test_only_sites_and_peers_need_their_extras():
     words = [sys.executable, "-c", WITHOUT_EXTRAS]
     done = subprocess.run(words, cwd=Path(__file__).parents[2], capture_output=True)
     assert done.returncode == 0, done.stderr.decode()[-2000:]
-    assert b"Left out: sites\n  Reason: dj.sites needs obstore" in done.stdout
+    assert b"tx = dj.all_reduce_sgd(optimizer)" in done.stdout

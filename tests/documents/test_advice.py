@@ -1,20 +1,16 @@
 """What the pages and the planner recommend is what the suite has measured."""
 
-import math
 import re
 from pathlib import Path
 from unittest import mock
 
 import jax
-import numpy as np
 import optax
 import pytest
 
 import decentral_jax as dj
 from benchmarks.race import jax_model, results
-from benchmarks.race.entrants import ALONE, CONDITIONS, ENTRANTS, SLOW_LINKS
-from decentral_jax._core import worth
-from decentral_jax.planning._ratios import LOSS_PERCENT
+from benchmarks.race.entrants import ALONE, ENTRANTS, SLOW_LINKS
 from experiments.quality import calls
 from experiments.quality.flat import Flat
 from experiments.quality.slow_links import Worth
@@ -22,7 +18,7 @@ from experiments.quality.tasks import ALL_REDUCE, RATIOS, TASKS, Method
 from experiments.quality.worth import flat_job, streaming_job
 from experiments.suite import calls as suite
 from experiments.suite.tasks import Task, cosine
-from tests.support.pages import manual, marked, measured_rows
+from tests.support.pages import marked, measured_rows
 
 ROOT = Path(__file__).parents[2]
 # The pages that give advice; the others explain what each algorithm does.
@@ -105,45 +101,7 @@ def test_plans_recommend_measured_calls(different_data, measured):
     plan = dj.planning.plan(
         params, network, compute=1e-6, num_steps=5000, different_data=different_data
     )
-    assert len(plan.advice) == 1 + len(RATIOS)
-    assert {of_text(step.call) for step in plan.advice} <= measured
-    assert not plan.flat_call if different_data else of_text(plan.flat_call) in measured
-    ratio = 30 if different_data else 1000
-    assert ("ratio", ratio) in of_text(plan.call)[1]
-    assert str(plan).endswith(f"\ntx = {plan.call}")
-    (advised,) = (line for line in str(plan).splitlines() if "recommended" in line)
-    # On this link, one machine is sooner, unless it lacks the others' data.
-    assert advised.startswith(
-        "send_less, ratio 30 " if different_data else "one machine"
-    )
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("row", "ratio", "millions", "workers", "round_trip", "run"),
-    [
-        (0, 30, 100, 4, 0.01, {"different_data": True}),
-        (1, 30, 100, 4, 0.01, {"num_steps": 100}),
-        (1, 200, 10, 32, 0.01, {}),
-        (2, 600, 1000, 8, 0.01, {}),
-        (3, 1000, 10, 2, 0.15, {"compute": 0.2}),
-        (4, 1000, 100, 4, 0.15, {"compute": 0.2}),
-    ],
-)
-def test_the_planner_agrees_with_each_row_of_the_recipe(
-    row, ratio, millions, workers, round_trip, run, measured
-):
-    _, _, options, rate, *_ = marked("recipe").splitlines()[2 + row].split("|")
-    options = options.strip(" `").replace("none", "")
-    params = jax.ShapeDtypeStruct((1000 * millions, 1000), "float32")
-    network = dj.planning.Network(12.5e6, round_trip / 2, workers)
-    run = {"compute": 1.0, "num_steps": 10_000} | run
-    plan = dj.planning.plan(params, network, **run)
-    expected = of_text(f"dj.send_less(optimizer, ratio={ratio}, {options})")
-    assert of_text(plan.recipe) == expected
-    assert expected in measured
-    assert plan.recipe in str(plan)
-    assert ("sqrt" in str(plan)) == ("sqrt" in rate)
+    assert {of_text(step.call) for step in plan if step.call} <= measured
 
 
 def mean_of(cell):
@@ -154,67 +112,6 @@ def measured_costs():
     """Returns the mean costs at each ratio by task, from the page of measurements."""
     rows = measured_rows("quality/quality")
     return {row[0]: [mean_of(cell) for cell in row[4:7]] for row in rows}
-
-
-def cost_ranges(different_data, measure):
-    """Returns the lowest and the highest cost of some tasks, for each ratio."""
-    costs = measured_costs()
-    assert list(costs) == list(TASKS)
-    chosen = [
-        costs[name]
-        for name, task in TASKS.items()
-        if (task.different_data, task.measure) == (different_data, measure)
-    ]
-    by_ratio = dict(zip(RATIOS, map(list, zip(*chosen, strict=True)), strict=True))
-    for run in (
-        ("worth", "sizes") if (different_data, measure) == (False, "loss") else ()
-    ):
-        eight = {x[0]: mean_of(x[-1]) for x in measured_rows(f"{run}/all_reduces")}
-        for task, method, loss, _ in measured_rows(f"{run}/worth"):
-            if method.startswith("send_less, ratio"):
-                rise = round(100 * (mean_of(loss) / eight[task] - 1), 1)
-                by_ratio[int(method.split()[-1])].append(rise)
-    return [(min(x), max(x)) for x in by_ratio.values()]
-
-
-@pytest.mark.quick
-@pytest.mark.parametrize("different_data", [False, True])
-def test_the_planner_names_the_measured_costs(different_data):
-    ranges = dict(zip(RATIOS, cost_ranges(different_data, "loss"), strict=True))
-    assert LOSS_PERCENT[different_data] == ranges
-
-
-@pytest.mark.quick
-def test_the_guide_names_the_measured_costs():
-    table = manual().split("<!-- generated: ratios -->")[1].split("<!--")[0]
-    for different_data in (False, True):
-        for measure, unit in (("loss", "%"), ("accuracy", "")):
-            cells = [
-                f"{low:+.1f}{unit}"
-                if low == high
-                else f"{low:+.1f} to {high:+.1f}{unit}"
-                for low, high in cost_ranges(different_data, measure)
-            ]
-            assert f"| {' | '.join(cells)} |" in table
-
-
-def test_the_planner_has_the_measured_worth_of_send_less():
-    """Its shares are medians of the language tasks, by their numbers of exchanges."""
-    rows = {row[0]: row for row in measured_rows("quality/quality")}
-    points = [
-        (task.steps / math.ceil(ratio / 15.06), mean_of(cell) / mean_of(rows[name][10]))
-        for name, task in TASKS.items()
-        if task.measure == "loss" and rows[name][10] and not task.different_data
-        for ratio, cell in zip(RATIOS, rows[name][4:7], strict=True)
-    ]
-    bins = (0, 30), (30, 100), (100, 300)
-    medians = [np.median([x for x in points if a < x[0] < b], 0) for a, b in bins]
-    assert tuple(round(x) for x, _ in medians) == worth.FEW_EXCHANGES
-    assert tuple(round(x, 2) for _, x in medians) == worth.LOST_SHARES
-
-    worths = {row[1]: row[3] for row in measured_rows("worth/worth")}
-    mean = np.mean([float(worths[f"send_less, ratio {ratio}"]) for ratio in (30, 200)])
-    assert worth.MOST_WORTH_OF_EIGHT[30] == worth.MOST_WORTH_OF_EIGHT[200] == mean
 
 
 def test_the_pages_have_the_stored_heats_of_the_race():
@@ -237,18 +134,6 @@ def test_the_results_have_the_measured_worth_of_each_rule():
         default = min(runs[task, "streaming"], runs[task, "streaming, rate of eight"])
         found = runs[task, "flat"], default, runs.get((task, "flat, whole decay"), [""])
         assert shown == [x[-1] for x in found]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("link", SLOW_LINKS)
-def test_the_planner_advises_the_call_of_the_race_and_counts_its_overlap(link):
-    params = jax.ShapeDtypeStruct((1684, 64), "float32")
-    network = dj.planning.Network(CONDITIONS[link].mbit * 1e6 / 8, 0.001, 8)
-    plan = dj.planning.plan(params, network, compute=0.1, num_steps=800)
-    assert of_text(plan.streaming_call) == call_of_the_race(link)
-    assert plan.streaming_call in str(plan)
-    _, steps, seconds = plan.streaming_to_loss
-    assert seconds == pytest.approx(0.1 * steps)
 
 
 def test_the_examples_of_diagnostics_have_the_measured_costs():

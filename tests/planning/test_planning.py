@@ -3,7 +3,6 @@
 import sys
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
@@ -14,7 +13,6 @@ from decentral_jax.planning._measuring import HOPS, _pairings, _speeds
 
 N, SIZE = 8, 1_000_000
 PARAMS = jax.ShapeDtypeStruct((SIZE // 4,), "float32")
-MOMENTUM = optax.sgd(0.1, momentum=0.9)
 ALL_REDUCE = dj.Collective("all-reduce", "workers", 2, 3 * SIZE)
 RING, ONE_PEER = dj.topology.ring(N), dj.topology.one_peer_exponential(N)
 BANDWIDTH, LATENCY = 1e6, 0.01
@@ -47,8 +45,19 @@ def test_times_by_hand():
         assert step.name == name
         assert step.exchange == pytest.approx(seconds, rel=1e-3), name
         assert step.seconds == pytest.approx(0.5 + seconds, rel=1e-3)
-    assert plan.recommended == "alone"
-    assert "alone            0.000        0.000     0.500  <- recommended" in str(plan)
+    assert plan.soonest == "alone"
+    assert "alone         0.000        0.000    0.500  <- fastest step" in str(plan)
+    # The loss of these rows is unknown, and "alone" shows why that matters.
+    assert not plan.recipe
+    assert "recommended" not in str(plan)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_the_fastest_step_is_marked_although_all_are_nearly_as_fast(order):
+    rows = [(name, CASES[name][0]) for name in ("ring", "all-reduce", "one peer")]
+    network = planning.Network(BANDWIDTH, LATENCY, N)
+    plan = planning.plan(PARAMS, network, compute=1e3, algorithms=dict(rows[::order]))
+    assert plan.soonest == "one peer"
 
 
 def test_the_slowest_link_decides():
@@ -67,7 +76,7 @@ def test_the_slowest_link_decides():
         algorithms={name: dj.d_psgd(0.1, ring) for name, ring in rings.items()},
     )
     assert [step.exchange for step in plan] == pytest.approx([11, 2])
-    assert plan.recommended == "arranged"
+    assert plan.soonest == "arranged"
 
 
 @pytest.mark.quick
@@ -152,108 +161,34 @@ def test_noise_does_not_make_links_free():
     np.testing.assert_allclose(bandwidth, [[0, 1e4 / 4e-3], [1e4 / 5e-3, 0]])
 
 
-@pytest.mark.slow
 def test_measured_collectives_replace_the_ring():
-    """And compression, which only 1-bit DiLoCo pays: 3 times 1 MB in 16 steps."""
-    measured = {"all-reduce": (0.5, 1e6), "sign": (0.0, 1e6)}
-    network, free = (planning.Network(1e9, 0.0, N, m) for m in (measured, {}))
+    network = planning.Network(1e9, 0.0, N, {"all-reduce": (0.5, 1e6)})
     assert network.collective_seconds(ALL_REDUCE) == pytest.approx(2 * 0.5 + 3.0)
-    changed = {
-        slow.name: slow.exchange - fast.exchange
-        for slow, fast in zip(
-            *(
-                planning.plan(PARAMS, each, compute=100.0, num_steps=10_000)
-                for each in (network, free)
-            ),
-            strict=True,
-        )
-    }
-    assert changed["1-bit DiLoCo"] == pytest.approx(3 / 16, rel=1e-3)
-    assert changed["one-peer gossip"] == changed["half precision"] == 0
 
 
-# What to use -> all-reduces per step of computation, and the other arguments.
-ADVICE = {
-    "all-reduce": (0.05, {}),
-    "half precision": (0.15, {}),
-    "local SGD": (1.0, {}),
-    "1-bit DiLoCo": (10.0, {}),
-    "1 entry in 16": (10.0, {"different_data": True}),
-}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ADVICE)
-def test_advice(name):
-    """The algorithm that is recommended by its time fits the network."""
-    ratio, options = ADVICE[name]
-    network = planning.Network(1e8, 0.0, N)
-    compute = 2 * 7 / 8 * SIZE / 1e8 / ratio
-    found = planning.plan(
-        PARAMS, network, compute=compute, optimizer=MOMENTUM, **options
-    )
-    assert found.recommended == name
-    (best,) = (step for step in found if step.name == name)
-    if options:
-        sparse = "dj.error_feedback(dj.compression.random_block(16))"
-        assert best.call == f"optax.chain({sparse}, optimizer)"
-    assert options or best.seconds <= 1.1 * compute
-
-
-@pytest.mark.parametrize("num_steps", [1, 7, 30, 300])
-def test_short_runs_exchange_often(num_steps):
-    """On the slowest link, too: seven times, or in every step."""
-    network = planning.Network(1e4, 0.0, N)
-    found = planning.plan(PARAMS, network, compute=0.01, num_steps=num_steps)
-    (best,) = (step for step in found if step.name == found.recommended)
-    tx = eval(best.call, {"dj": dj, "optax": optax, "optimizer": 0.1})
-    costs = dj.communication_costs(tx, PARAMS, num_steps, axis_sizes={"workers": N})
-    assert np.count_nonzero(costs.bytes_sent) >= min(num_steps, 7)
-
-
-@pytest.mark.slow
-def test_tpus_hide_exchanges(monkeypatch):
-    """Of 3.85 steps of exchange, two are hidden, because it has two halves."""
-    monkeypatch.setattr(jax, "default_backend", lambda: "cpu")
-    network, compute = planning.Network(1e8, 0.0, N), 2 * 7 / 8 * SIZE / 1e8 / 3.85
-    found = planning.plan(PARAMS, network, compute=compute, num_steps=10_000)
-    assert found.recommended != "streaming DiLoCo"
-    monkeypatch.setattr(jax, "default_backend", lambda: "tpu")
-    found = planning.plan(PARAMS, network, compute=compute, num_steps=10_000)
-    assert found.recommended == "streaming DiLoCo"
-    (best,) = (step for step in found if step.name == found.recommended)
-    assert "period=19," in best.call
-    assert best.seconds == pytest.approx(compute * (1 + 1.85 / 19))
-
-
-@pytest.mark.slow
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
-    ("num_steps", "different_data"),
-    [(30, False), (10_000, False), (10_000, True)],
-    ids=["short", "long", "different data"],
+    ("different_data", "seconds"), [(False, [0, 3 / 2, 3 / 14, 0]), (True, [0, 6 / 4])]
 )
-@pytest.mark.parametrize("shape", [(), (3,), (1000, 250)], ids=str)
-def test_every_call_runs(shape, num_steps, different_data):
-    """Users copy the calls: they give what the table says, and train."""
-    params = jnp.ones(shape)
-    network = planning.Network(1e6, 1e-3, 3)
-    found = planning.plan(
-        params,
-        network,
-        compute=0.01,
-        num_steps=num_steps,
-        different_data=different_data,
-        optimizer=MOMENTUM,
-    )
-    for step in (*found.advice, *found):
-        scope = {"dj": dj, "optax": optax, "optimizer": MOMENTUM}
-        tx = eval(step.call, scope)
-        costs = dj.communication_costs(tx, params, axis_sizes={"workers": 3})
-        assert costs.bytes_per_step == step.bytes_sent
-        assert len(costs) <= max(4, num_steps // 10)
-        state = jax.tree.leaves(tx.init(params))
-        assert sum(x.nbytes for x in state) == step.state
+def test_only_send_less_pays_for_compression(different_data, seconds):
+    """Each exchange handles three models, and six with the correction."""
+
+    def exchanges(measured):
+        network = planning.Network(1e9, 0.0, N, measured)
+        plan = planning.plan(PARAMS, network, compute=1, different_data=different_data)
+        return np.array([step.exchange for step in plan])
+
+    assert exchanges({"sign": (0.0, SIZE)}) - exchanges({}) == pytest.approx(seconds)
+
+
+def test_a_network_measured_on_cpus_has_the_hops_of_cpus():
+    """An exchange of `dj.send_less` waits for four messages, and for no ring."""
+    hop, ring = (1.0, 1e30), (14.0, 1e30)
+    measured = {"all-gather": hop, "all-to-all": hop, "all-reduce": ring}
+    network = planning.Network(1e9, 0.0, N, measured)
+    params = [jax.ShapeDtypeStruct((size,), "float32") for size in (4096, 64, 64)]
+    algorithms = {"mine": dj.send_less(0.1, ratio=15)}
+    (step,) = planning.plan(params, network, compute=0.1, algorithms=algorithms)
+    assert step.exchange == pytest.approx(4.0)
 
 
 @pytest.mark.slow

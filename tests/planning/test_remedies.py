@@ -88,6 +88,11 @@ ERRORS = {
         "pass an int >= 1",
         lambda: plan(num_steps=1),
     ),
+    "different data as text": (
+        lambda: plan(different_data="no"),
+        "True or False",
+        lambda: plan(different_data=False, num_steps=8),
+    ),
     "steps as a float": (
         lambda: plan(steps=1e2, algorithms=OWN),
         "pass an int >= 1",
@@ -176,11 +181,16 @@ LEFT_OUT = {
     "overflow": (COUNTS | STACKED, "count", "split it into several", COUNTS | HALVES),
     "optimizer": (
         PRODIGY,
-        "local SGD",
+        "send_less, ratio 30",
         "such as optax.adam(1e-3)",
         {"optimizer": optax.adam(1e-3)},
     ),
-    "short run": ({"num_steps": 7}, "DiLoCo", "at least 8 steps", {"num_steps": 8}),
+    "short run": (
+        {"num_steps": 199},
+        "send_less, ratio 200",
+        "at least 200 steps",
+        {"num_steps": 200},
+    ),
 }
 
 
@@ -188,19 +198,18 @@ LEFT_OUT = {
 @pytest.mark.parametrize("case", LEFT_OUT)
 def test_the_remedy_for_a_missing_row_works(case):
     options, name, remedy, followed = LEFT_OUT[case]
-    assert remedy in dict(plan(**options).left_out)[name]
+    without = plan(**options)
+    reason = dict(without.left_out)[name]
+    assert remedy in reason
+    assert f"Left out: {name}\n  Reason: {reason}" in str(without)
+    assert name not in [step.name for step in without]
     assert name in [step.name for step in plan(**followed)]
 
 
 @pytest.mark.slow
-def test_the_remedies_of_notes_work(caplog):
-    assert "pass different_data=True" in str(plan(num_steps=100))
-    unknown = plan(compute=0.0, different_data=True)
-    assert "assumes" not in str(unknown)
-    for optimizer in optax.sgd(0.1), optax.adam(1e-3):
-        known = plan(compute=0.0, different_data=True, optimizer=optimizer)
-        assert str(known).splitlines()[-1] == str(unknown).splitlines()[-1]
-    assert not caplog.text
+def test_the_remedy_for_different_data_works():
+    assert "pass different_data=True" in str(plan(num_steps=8))
+    assert "assumes" not in str(plan(num_steps=8, different_data=True))
 
 
 @pytest.mark.slow

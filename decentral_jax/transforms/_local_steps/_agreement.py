@@ -201,8 +201,8 @@ def diagnostics(opt_state: optax.OptState) -> dict[str, jax.Array]:
     r"""Returns the similarity of workers' changes, and how much compression holds back.
 
     It sends nothing, so you can call it inside or outside a step. :doc:`/slow_networks`
-    has the healthy ranges, and :doc:`/reference/send_less` the formulas and special
-    cases.
+    says how to read the numbers, and :doc:`/reference/send_less` has the formulas and
+    special cases.
 
     Args:
       opt_state: State of `dj.send_less` or `dj.stream_changes`, or another optimizer
