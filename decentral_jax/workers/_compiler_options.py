@@ -66,11 +66,6 @@ def known(by_platform: dict[str, dict[str, Any]], mesh: Mesh) -> dict[str, Any]:
     return {name: x for name, x in options.items() if _accepts(device, name, x)}
 
 
-def starts_early() -> bool:
-    """Returns whether this version of XLA can start a GPU's messages at once."""
-    return _accepts(jax.local_devices()[0], EARLY_START, True)
-
-
 @functools.cache
 def _accepts(device: Any, name: str, value: Any) -> bool:
     """Tries an option on a tiny program, because XLA does not list its options."""

@@ -156,13 +156,13 @@ def test_gossip_travels_beside_the_gradient():
 )
 def test_a_share_of_a_streamed_exchange_travels_beside_the_gradient(name, share):
     """The flat rule's exchange has two stages, of which XLA hides only one."""
+    if _compiler_options.EARLY_START not in on_gpus().compiler_options:
+        pytest.skip("this XLA hides hardly any messages in a transformer")
     tx = (algorithms(8) | papers(8))[name].make()
     is_periodic = name != "send_less"
     steps = programs(tx, [LAYER] * 4, loss, on_gpus(), 2**18, specialize=is_periodic)
     hidden = 2 - max(step.kernels().overlap() for step in steps)
-    # An older XLA hides messages in this model, but hardly any in a transformer.
-    if _compiler_options.starts_early():
-        assert hidden == pytest.approx(share, abs=0.1)
+    assert hidden == pytest.approx(share, abs=0.1)
 
 
 def test_specialized_steps_do_not_stop_the_host():
