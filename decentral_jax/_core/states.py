@@ -23,9 +23,6 @@ DEFAULTS: dict[str, Any] = {
     # Whether the sum over workers means something. After the first step by its field
     # `count`, workers must not start from copies of one such state.
     "joint": False,
-    # Whether `count` counts the exchanges of the periodic averaging around it.
-    # With other workers, that averaging then continues at its last exchange.
-    "counts_exchanges": False,
     # Whether it holds a user's optimizer, and itself only counts steps and remembers
     # gradients. The rest of the library then treats it like a state of optax.
     "wraps_optimizer": False,

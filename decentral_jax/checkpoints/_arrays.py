@@ -4,7 +4,7 @@ import dataclasses
 import functools
 import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any
 
 import jax
@@ -170,6 +170,7 @@ class SavedArrays:
     like: list[jax.typing.ArrayLike]  # all leaves, with initial values
     places: list[Sharding]  # where to read them
     axes: int  # number of worker axes in `like`
+    zeros: Container[int] = ()  # leaves that begin at zero, whatever `like` has
 
     @functools.cached_property
     def types(self) -> list[jax.ShapeDtypeStruct]:
@@ -212,6 +213,9 @@ class SavedArrays:
             arrays = ocp.PyTreeCheckpointer().restore(self.folder, arguments)
 
         def leaf(i):
+            if i in self.zeros:
+                x = self.types[i]
+                return jnp.zeros(x.shape, x.dtype, device=self.places[i])
             if self.sources[i] is None:
                 return self._initial(i)
             x = plain[i]

@@ -40,6 +40,7 @@ from decentral_jax.checkpoints._state import (
     leaf_paths,
     report_hyperparams,
 )
+from decentral_jax.checkpoints._stored_state import StoredState
 from decentral_jax.processes._agreement import agree, agrees, on_first, tell_all
 from decentral_jax.processes._environment import patience
 from decentral_jax.transforms._ordering import _dealing
@@ -334,7 +335,8 @@ class Checkpoints:
         reset = list(notes["workers"].items()) != list(workers.sizes.items())
         leaves, structure = jax.tree.flatten(like)
         places = list(map(workers.sharding_of, leaves))
-        lost, _ = check_paths(step, notes["state"], own, reset)
+        stored = StoredState(notes["state"], own)
+        lost, _ = check_paths(step, stored.description, own, reset)
         try:
             if reset:
                 # Old and new workers meet in programs for which no mesh is right.
@@ -361,7 +363,7 @@ class Checkpoints:
         _dealing.restore_note(workers, notes.get("dealt"), state)
         # This object continues the run of the checkpoint, and will delete it. Arrays
         # that it has not read would then be lost.
-        self._folder.run = uuid.uuid4().hex if lost else notes["run"]
+        self._folder.run = uuid.uuid4().hex if lost or stored.drops else notes["run"]
         self._is_first = False
         state = state[0] if len(like) == 1 else state
         return Restored(step, state, from_json(notes["data"]), reset)

@@ -17,6 +17,7 @@ from decentral_jax._core.keys import unwrap_keys
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.states import children_with_paths
 from decentral_jax._core.ties import tied_like
+from decentral_jax.checkpoints._conversion import Conversion, Keys
 from decentral_jax.checkpoints._new_fields import has_new_field
 from decentral_jax.checkpoints._other_splits import OtherSplits
 from decentral_jax.checkpoints._state import Description, leaf_paths
@@ -80,8 +81,8 @@ def migrate(saved: PyTree, like: PyTree) -> PyTree:
     releases. Flax and Orbax can refuse to restore an old file into them. Pass a
     freshly initialized state of the current release as `like`. This function puts the
     saved arrays into the structure of `like`, and the new fields keep their initial
-    values. You do not need this function with `Checkpoints.restore`, which handles new
-    fields by itself.
+    values. It also converts the states that :doc:`/versioning` lists, such as those of
+    earlier rules of `dj.send_less`. `Checkpoints.restore` does all that by itself.
 
     Args:
       saved: The old state, as returned by `flax.serialization.msgpack_restore(data)`,
@@ -108,8 +109,11 @@ def migrate(saved: PyTree, like: PyTree) -> PyTree:
     for name in _new_arrays(saved):
         if arrays[name] is AccumulationState._field_defaults["excess"]:
             del arrays[name]
-    new_arrays = set(_new_arrays(like))
     named = [(_name(path), x) for path, x in jax.tree.leaves_with_path(like)]
+    conversion = Conversion(_dtypes(arrays), _dtypes(dict(named)))
+    places = ((conversion.place(_keys(name)), x) for name, x in arrays.items())
+    arrays = {"/".join(keys): x for keys, x in places if keys is not None}
+    new_arrays = {*_new_arrays(like), *map("/".join, conversion.fresh)}
     splits = OtherSplits(like, [np.shape(arrays.get(name, x)) for name, x in named])
     convertible = {named[i][0] for i in splits.numbers}
     problems = []
@@ -133,6 +137,7 @@ def migrate(saved: PyTree, like: PyTree) -> PyTree:
             "it with the model, the optimizer, and the workers of the saved run."
         )
     leaves, structure = jax.tree.flatten(state)
+    leaves = conversion.finished([_keys(name) for name, _ in named], leaves)
     return tied_if_equal(structure.unflatten(splits.converted(leaves)), like)
 
 
@@ -159,6 +164,14 @@ def _new_arrays(tree: PyTree, path: tuple[Any, ...] = ()) -> Iterator[str]:
                 yield _name((*path, *key, *rest))
         else:
             yield from _new_arrays(child, (*path, *key))
+
+
+def _dtypes(arrays: dict[str, Any]) -> dict[Keys, str]:
+    return {_keys(name): str(getattr(x, "dtype", None)) for name, x in arrays.items()}
+
+
+def _keys(name: str) -> Keys:
+    return tuple(name.split("/"))
 
 
 def _name(path: Any) -> str:

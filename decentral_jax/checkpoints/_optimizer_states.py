@@ -7,7 +7,7 @@ leaves in place of arrays.
 
 import dataclasses
 from collections.abc import Iterator
-from typing import Any, cast
+from typing import Any
 
 import jax
 import optax
@@ -16,7 +16,6 @@ from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.states import children_with_paths, state_attribute
 from decentral_jax.transforms import (
     DelayedNesterovState,
-    ExchangeState,
     ForWorkersState,
     ScaleByAmsgradState,
     ScaleByWorkerAdamState,
@@ -69,26 +68,6 @@ def single_states(opt_state: PyTree, params: PyTree) -> list[SingleState]:
 
     visit(opt_state, "", None)
     return [state for state in states if state.leaves]
-
-
-def round_counters(opt_state: PyTree) -> Iterator[tuple[int, int]]:
-    """Yields the counts of steps and exchanges of each averaging as in `send_less`."""
-    for node in _nodes(opt_state):
-        if isinstance(node, ExchangeState) and len(node.outer) == 1:
-            for exchange in _nodes(node.outer):
-                if state_attribute(exchange, "counts_exchanges"):
-                    yield cast(tuple[int, int], (node.count, exchange.count))
-
-
-def whole_periods(steps: int, exchanges: int) -> int:
-    """Returns the count of steps with which other workers continue a run.
-
-    It is that of the last exchange, so that the run keeps its place even if the period
-    changes, too. Early in a run, several periods fit the counts, and the result is 0.
-    """
-    longest = steps // max(exchanges, 1)
-    is_known = longest - steps // (exchanges + 1) == 1
-    return exchanges * longest if is_known else 0
 
 
 def hides_model(opt_state: PyTree) -> bool:

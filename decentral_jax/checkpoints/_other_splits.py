@@ -19,6 +19,7 @@ from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.states import is_optimizer_state
 from decentral_jax.checkpoints._arrays import SavedArrays
 from decentral_jax.checkpoints._state import Description, leaf_paths, match
+from decentral_jax.checkpoints._stored_state import StoredState
 from decentral_jax.transforms._base._checked import states_in
 from decentral_jax.workers import Workers
 
@@ -36,24 +37,25 @@ def read_for_same_workers(
 ) -> list[jax.Array]:
     """Reads the leaves of a state like `like`, whose description is `own`."""
     leaves, paths = jax.tree.leaves(like), leaf_paths(own)
-    shapes = {x[0]: (*workers.shape, *x[2]) for x in notes["state"] if len(x) == 3}
+    stored = StoredState(notes["state"], own)
+    shapes = {x[0]: (*workers.shape, *x[2]) for x in stored.description if len(x) == 3}
     pairs = zip(paths, leaves, strict=True)
     splits = OtherSplits(like, [shapes.get(path, np.shape(x)) for path, x in pairs])
     expected = {paths[i]: np.shape(leaves[i]) for i in splits.numbers}
     axes = len(workers.shape)
     described = [
         [*x[:2], list(expected[x[0]][axes:])] if x[0] in expected else x
-        for x in notes["state"]
+        for x in stored.description
     ]
-    sources = match(notes["step"], described, own)
+    sources = stored.sources(match(notes["step"], described, own))
     sources = [None if i in splits.restarted else x for i, x in enumerate(sources)]
     places = [*map(workers.sharding_of, leaves)]
-    saved = SavedArrays(folder, notes, sources, leaves, places, axes)
+    saved = SavedArrays(folder, notes, sources, leaves, places, axes, stored.zeros)
     new = saved.read(range(len(leaves)))
-    if not splits.numbers:
+    if not (splits.numbers or stored.is_converted):
         return new
     with jax.set_mesh(None):
-        return jax.device_put(splits.converted(new), places)
+        return jax.device_put(splits.converted(stored.finished(new)), places)
 
 
 class OtherSplits:

@@ -21,14 +21,10 @@ from decentral_jax._core.nnx import values
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._jaxpr_analysis.jaxprs import needed_inputs, run_part
 from decentral_jax.checkpoints._arrays import SavedArrays
-from decentral_jax.checkpoints._optimizer_states import (
-    SingleState,
-    round_counters,
-    single_states,
-    whole_periods,
-)
+from decentral_jax.checkpoints._optimizer_states import SingleState, single_states
 from decentral_jax.checkpoints._parts import Trained
 from decentral_jax.checkpoints._state import Description, leaf_paths, match
+from decentral_jax.checkpoints._stored_state import StoredState
 from decentral_jax.evaluation import averaged, evaluated
 from decentral_jax.workers import Workers
 
@@ -56,10 +52,13 @@ def start_anew(
     leaves, axes = jax.tree.leaves(like), len(workers.shape)
     # Fresh optimizer states may have other shapes than the saved ones.
     of_optimizers = set(jax.tree.leaves([x.opt_state for x in trained]))
-    sources = match(notes["step"], notes["state"], description, of_optimizers)
+    stored = StoredState(notes["state"], description)
+    matches = match(notes["step"], stored.description, description, of_optimizers)
     # Every process reads the state of all old workers.
     places = [workers.replicated] * len(leaves)
-    saved = SavedArrays(folder, notes, sources, leaves, places, axes)
+    saved = SavedArrays(
+        folder, notes, stored.sources(matches), leaves, places, axes, stored.zeros
+    )
     paths = leaf_paths(description)
 
     # Leaves beside the optimizers come first: they may be refused.
@@ -90,9 +89,6 @@ def start_anew(
             kept = dict(_read(saved, state.scheduled))
         for i, old in kept.items():
             new[i] = _hand_over(old, leaves[i], paths[i], workers, _rounded_mean)
-    for counters in (pair for x in trained for pair in round_counters(x.opt_state)):
-        steps, exchanges = (int(old.max()) for _, old in _read(saved, counters))
-        new[counters[0]] = workers.replicate(np.int32(whole_periods(steps, exchanges)))
     logger.info(
         "the checkpoint of step %d has workers %s, but this run has %s: all workers "
         "start from its evaluated model; optimizer states that start anew: %s",

@@ -1,5 +1,6 @@
 """Stored training states open whole, and train on as they did."""
 
+import dataclasses
 import json
 import pickle
 
@@ -14,13 +15,27 @@ from tests.support.stored.jobs import JOBS
 from tests.support.stored.states import as_saved, compare, restore, trainer_of
 
 
+def job_of(stored):
+    return JOBS[stored.commit][stored.name]
+
+
 @pytest.mark.parametrize("stored", cases("checkpoints_[1-9]"))
-def test_checkpoints(path, commit, expected):
-    trainer = trainer_of(JOBS[commit][path.name])
+def test_checkpoints(stored, path, expected):
+    trainer = trainer_of(job_of(stored))
     state, found = restore(trainer, path)
     assert found.step == expected["step"], f"it is at step {found.step}"
     if trainer.job.reads != "loader":
         assert repr(found.data) == expected["data"], f"it has the data {found.data!r}"
+    compare(trainer, state, found.data, expected)
+
+
+@pytest.mark.parametrize(
+    "stored", [x for x in cases("checkpoints_[1-9]") if job_of(*x.values).parts]
+)
+def test_the_parts_of_the_adaptive_rule_keep_its_outer_momentum(stored, path, expected):
+    job = job_of(stored)
+    trainer = trainer_of(dataclasses.replace(job, algorithm=job.parts, parts=None))
+    state, found = restore(trainer, path)
     compare(trainer, state, found.data, expected)
 
 

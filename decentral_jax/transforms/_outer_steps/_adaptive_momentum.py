@@ -38,7 +38,6 @@ class AdaptiveMomentumState(NamedTuple):
     inner: AgreementState
 
     schedules = ("count",)  # continues if the number of workers changes
-    counts_exchanges = True
 
 
 def adaptive_momentum(

@@ -38,6 +38,10 @@ class Job:
     # Whether `save` got the trees one by one, as one tuple, or from `nnx.split`.
     saved_as: Literal["trees", "tuple", "split"] = "trees"
     is_exact: bool = True  # False for the library's own rules, which may be tuned
+    # Whether `dj.send_less` had the adaptive rule, and continues with another one.
+    has_new_rule: bool = False
+    # That rule from its public parts, which have a place for its outer momentum.
+    parts: Callable[[], optax.GradientTransformation] | None = None
     is_sharded: bool = False  # with two devices per worker
     keyword: Literal["grad_fn", "weight", None] = None  # which `update` also gets
 
@@ -156,7 +160,9 @@ def d_psgd(optimizer: Any, graph: topology.Topology) -> Any:
 def detag(optimizer: Any, graph: topology.Topology, **options: Any) -> Any:
     root = math.sqrt(1 - graph.second_eigenvalue**2)
     usual = {"gossip_momentum": (1 - root) / (1 + root), "when": "every_step"}
-    return dj.detag(optimizer, graph, **{"local_steps": None} | usual | options)
+    if "local_steps" not in options:
+        usual["as_published"] = True
+    return dj.detag(optimizer, graph, **usual | options)
 
 
 def detached_sgd(optimizer: Any, variant: str) -> Any:
@@ -183,13 +189,16 @@ def d_grab(num_examples: int, n: int) -> Any:
 
 
 def send_less(optimizer: Any, ratio: int, num_steps: int | None, rule: str) -> Any:
-    """`rule` is the value of `outer`, followed by the options that are True."""
+    """`rule` is the value of `outer`, followed by the options that are True.
+
+    As the changelog says, a run with "adaptive" continues without that argument.
+    """
     outer, *options = rule.split()
     return dj.send_less(
         optimizer,
         ratio=ratio,
         num_steps=num_steps,
-        outer=outer,
+        outer=None if outer == "adaptive" else outer,
         streaming="streaming" in options,
         different_data="different_data" in options,
     )
@@ -371,8 +380,37 @@ def own_rule(algorithm: Callable[[], Any], start: Start, workers: int) -> Job:
     return Job(algorithm, start, workers, is_exact=False)
 
 
-def old_send_less(ratio: int, num_steps: int, rule: str) -> Callable[[], Any]:
-    return lambda: send_less(adamw(0.05, 0.01, 30), ratio, num_steps, rule)
+def adaptive_parts(optimizer: Any, different_data: bool) -> Any:
+    """Builds the adaptive rule with the period 4, which all its stored runs have."""
+    compressor = compression.bidirectional(compression.block_quantize(2))
+    exchange = dj.adaptive_momentum(dj.error_feedback(compressor))
+    parts = optimizer, dj.average_parameters(period=4, exchange=exchange)
+    correction = [dj.drift_correction(compressor, period=4)] * different_data
+    return optax.chain(*correction, *parts)
+
+
+def of_send_less(
+    job: Job, optimizer: Callable[[], Any], ratio: int, num_steps: int, rule: str
+) -> Job:
+    """Returns a job with `dj.send_less` as its algorithm."""
+
+    def parts() -> Any:
+        return adaptive_parts(optimizer(), "different_data" in rule)
+
+    return dataclasses.replace(
+        job,
+        algorithm=lambda: send_less(optimizer(), ratio, num_steps, rule),
+        is_exact=False,
+        has_new_rule="adaptive" in rule,
+        parts=parts if "adaptive" in rule and "streaming" not in rule else None,
+    )
+
+
+def old_send_less(
+    ratio: int, num_steps: int, rule: str, start: Start, workers: int
+) -> Job:
+    job = Job(optax.identity, start, workers)
+    return of_send_less(job, lambda: adamw(0.05, 0.01, 30), ratio, num_steps, rule)
 
 
 def delayed_stream() -> Any:
@@ -386,19 +424,15 @@ def schedule_free_flat() -> Any:
 
 
 JOBS["55e4256"] = {
-    "send_less": own_rule(old_send_less(60, 24, "adaptive"), arrays(kernel=(8, 4)), 4),
-    "different_data": own_rule(
-        old_send_less(30, 24, "adaptive different_data"), arrays(kernel=(8, 4)), 4
+    "send_less": old_send_less(60, 24, "adaptive", arrays(kernel=(8, 4)), 4),
+    "different_data": old_send_less(
+        30, 24, "adaptive different_data", arrays(kernel=(8, 4)), 4
     ),
 }
 JOBS["c1d3086"] = {
-    "streaming": own_rule(
-        old_send_less(30, 40, "adaptive streaming"), arrays(kernel=(4, 16)), 2
-    ),
-    "different_data": own_rule(
-        old_send_less(15, 40, "adaptive streaming different_data"),
-        arrays(kernel=(4, 16)),
-        2,
+    "streaming": old_send_less(30, 40, "adaptive streaming", arrays(kernel=(4, 16)), 2),
+    "different_data": old_send_less(
+        15, 40, "adaptive streaming different_data", arrays(kernel=(4, 16)), 2
     ),
     "delay": own_rule(delayed_stream, arrays(kernel=(4, 16)), 2),
 }
@@ -466,11 +500,9 @@ def paper(algorithm: Callable[[], Any], workers: Any = 4) -> Job:
 
 
 def with_rule(rule: str, start: Start = WIDE_LAYER) -> Job:
-    def algorithm() -> Any:
-        ratio = 30 if "different_data" in rule else 60
-        return send_less(worker_adamw(), ratio, 40, rule)
-
-    return Job(algorithm, start, 4, "loader", is_exact=False)
+    ratio = 30 if "different_data" in rule else 60
+    job = Job(optax.identity, start, 4, "loader")
+    return of_send_less(job, worker_adamw, ratio, 40, rule)
 
 
 def sharded_d_grab() -> Any:

@@ -31,6 +31,11 @@ Record = dict[str, Any]
 MORE_STEPS = 10
 # The share of the recorded move by which the library's own rules may differ.
 TUNED_RULE = 0.3
+# With another rule, the least and the largest length of a move, in units of the
+# recorded one, and the least cosine between them.
+NEW_RULE_LENGTHS, NEW_RULE_COSINE = (0.5, 2.0), 0.7
+# In the path of the adaptive rule's outer momentum, which `dj.send_less` has no more.
+OUTER_MOMENTUM = "/outer/0/0/momentum/"
 # The fields in which optax and the library keep the moments of optimizers.
 MOMENTS = {"momentum", "mu", "nu", "smoothed", "trace", "z"}
 AMSGRAD_MOMENTS = {"largest", "mean", "square"}
@@ -184,12 +189,21 @@ def compare(trainer: Trainer, state: State, position: Any, expected: Record) -> 
     """Raises unless a state has come back whole, and trains on."""
     is_same = digest(variables_of(state)) == expected["variables"]
     assert is_same, "the workers' parameters or other variables are not the saved ones"
-    assert_has_moments(parts_of(state)[1], expected["moments"])
+    moments = expected["moments"]
+    if trainer.job.parts is not None:  # Opening the state in those checks the others.
+        moments = {k: x for k, x in moments.items() if OUTER_MOMENTUM not in k}
+    assert_has_moments(parts_of(state)[1], moments)
     found = observe(trainer, state, position)
     assert_close(found["model"], expected["model"], "the model to evaluate")
     assert found["examples"] == expected["examples"], "it goes on with other examples"
     if trainer.job.is_exact:
         assert_close(found["move"], expected["move"], "further training")
+    elif trainer.job.has_new_rule:
+        length, recorded = (np.linalg.norm(x["move"]) for x in (found, expected))
+        cosine = np.dot(found["move"], expected["move"]) / length / recorded
+        least, largest = NEW_RULE_LENGTHS
+        assert least <= length / recorded <= largest, f"it moves {length / recorded=}"
+        assert cosine >= NEW_RULE_COSINE, f"it moves elsewhere: {cosine=}"
     else:
         error = np.subtract(found["move"], expected["move"])
         share = np.linalg.norm(error) / np.linalg.norm(expected["move"])
