@@ -5,7 +5,7 @@ import math
 import numpy as np
 
 from .basics import gradients, rate, same_start
-from .send_less import balanced
+from .two_bit_exchange import balanced
 
 
 def send_less_mean(

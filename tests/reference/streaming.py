@@ -7,7 +7,7 @@ import numpy as np
 
 from .basics import gradients, rate, same_start
 from .compression import block_quantize, cast_bfloat16
-from .send_less import balanced
+from .two_bit_exchange import balanced
 
 
 class StreamingRun(NamedTuple):
