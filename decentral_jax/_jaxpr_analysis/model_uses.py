@@ -3,8 +3,9 @@
 The *model* is the parameters, and the copies that `init` takes of them, such as master
 weights. `dj.for_workers` divides it by a factor for each entry, and multiplies the step
 by that factor. That is right where the model only passes through sums and products with
-scalars, or is such a product that is added to a gradient or a step: a weight decay. Any
-other operation, such as a norm, must get the true model.
+settings, or is such a product that is added to a gradient or a step: a weight decay.
+Any other operation, such as a norm, must get the true model. Its result may scale a
+step, but as a term of one, it would grow by the factor.
 """
 
 import enum
@@ -18,27 +19,37 @@ from jax.extend.core import JaxprEqn
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._jaxpr_analysis.copies import PASSING, REARRANGING
 from decentral_jax._jaxpr_analysis.interpreter import Events, Interpreter, Rule
-from decentral_jax._jaxpr_analysis.jaxprs import opened, with_fields
+from decentral_jax._jaxpr_analysis.jaxprs import axes_of, opened, with_fields
 
 SUMS = "add", "add_any", "sub"
 MOVES = *REARRANGING, "neg", "slice", "split"
 
 
 class _Kind(enum.IntEnum):
+    """What a value is. A sum has the highest kind of its terms."""
+
     ZERO = enum.auto()
     OTHER = enum.auto()  # a setting, or a part of the state
-    STEP = enum.auto()  # whatever comes from the gradients
+    PENALTY = enum.auto()  # a function of the model that is no multiple of it
     SIGN = enum.auto()  # a step whose entries all have one magnitude
-    DECAY = enum.auto()  # the model times a scalar
+    STEP = enum.auto()  # whatever else comes from the gradients
+    DECAY = enum.auto()  # the model times a setting
     MODEL = enum.auto()  # the model, perhaps plus a step
-    POINT = enum.auto()  # such a sum times a scalar
+    POINT = enum.auto()  # such a sum times a setting
+
+
+STEPS = _Kind.SIGN, _Kind.STEP
 
 
 class _Value(NamedTuple):
     kind: _Kind = _Kind.OTHER
     # Numbers of the reads of the model from which a DECAY, MODEL, or POINT comes.
     reads: frozenset[int] = frozenset()
-    is_sum: bool = False  # whether a step has been added to them
+    step: _Kind = _Kind.ZERO  # the kind of what has been added to them
+
+    @property
+    def is_sum(self) -> bool:
+        return self.step in STEPS
 
 
 class _Event(NamedTuple):
@@ -62,6 +73,8 @@ class ModelUses(NamedTuple):
     are_signs: list[bool]
     # Whether any change of variables fits. A projection, for example, has none.
     is_equivariant: bool
+    # The axes along which it sends arrays, as an average of gradients does.
+    axes: frozenset[str]
 
 
 def model_uses(
@@ -87,15 +100,19 @@ def model_uses(
     for position in model:
         given[position] = _Value(_Kind.MODEL)
     given += [_Value(_Kind.MODEL, frozenset([k])) for k in range(len(inputs))]
-    results, events = _Uses()(program, given)
+    uses = _Uses()
+    results, events = uses(program, given)
     steps, new_state = results[:num_updates], results[num_updates:]
     events += [_Event(x, is_linear=True) for x in steps]
     # A record of the model in the state, such as a moving average, is of the true one.
     events += [_Event(x, is_linear=i in copies) for i, x in enumerate(new_state)]
     nonlinear = [x.value for x in events if not x.is_linear]
     true_reads = _reads_of(nonlinear)
-    is_equivariant = not any(x.is_sum for x in nonlinear) and true_reads.isdisjoint(
-        _reads_of([x.value for x in events if x.is_linear])
+    is_equivariant = not (
+        uses.adds_penalty
+        or any(x.kind == _Kind.PENALTY for x in steps)
+        or any(x.is_sum for x in nonlinear)
+        or true_reads & _reads_of([x.value for x in events if x.is_linear])
     )
     return ModelUses(
         program,
@@ -103,6 +120,7 @@ def model_uses(
         copies,
         [x.kind == _Kind.SIGN for x in steps],
         is_equivariant,
+        uses.axes,
     )
 
 
@@ -134,19 +152,32 @@ def _reads_of(values: Sequence[_Value]) -> frozenset[int]:
 
 def _highest(values: Sequence[_Value]) -> _Value:
     kind = max(x.kind for x in values)
-    return _Value(kind, _reads_of(values), any(x.is_sum for x in values))
+    return _Value(kind, _reads_of(values), max(x.step for x in values))
 
 
 def _sum(name: str, values: Sequence[_Value], events: Events) -> _Value:
+    """Adds values of which one comes from reads of the model."""
     total = _highest(values)
-    steps = [x.kind for x in values if x.kind in (_Kind.STEP, _Kind.SIGN)]
+    others = [x.kind for x in values if not x.reads and x.kind != _Kind.ZERO]
+    if others and others[0] not in STEPS:
+        return _nonlinear(name, values, events)  # such as the distance from an anchor
+    total = total._replace(step=max([total.step, *others]))
     # The decay becomes part of a gradient or a step, or a new model a step toward it.
-    adds_decay = total.kind == _Kind.DECAY and steps
+    adds_decay = total.kind == _Kind.DECAY and others
     leads_back = name == "sub" and values[0].is_sum and values[1].kind == _Kind.MODEL
     if adds_decay or (leads_back and not values[1].is_sum):
         events.append(_Event(total, is_linear=True))
-        return _Value(max(steps, default=_Kind.STEP))
-    return total._replace(is_sum=total.is_sum or bool(total.reads and steps))
+        return _Value(total.step)
+    return total
+
+
+def _nonlinear(name: str, values: Sequence[_Value], events: Events) -> _Value:
+    """Applies an operation that must get the true model."""
+    events += [_Event(x, is_linear=False) for x in values if x.reads]
+    if any(x.kind in STEPS for x in values):
+        return _Value(_Kind.SIGN if name == "sign" else _Kind.STEP)
+    is_of_model = any(x.reads or x.kind == _Kind.PENALTY for x in values)
+    return _Value(_Kind.PENALTY if is_of_model else _Kind.OTHER)
 
 
 def _scaled(value: _Value, factor: _Value) -> _Value:
@@ -162,6 +193,11 @@ class _Uses(Interpreter[_Value]):
 
     unknown = _Value()
 
+    def __init__(self):
+        super().__init__()
+        self.adds_penalty = False  # whether one is a term of a gradient or a step
+        self.axes = frozenset[str]()
+
     def constant(self, x: Any) -> _Value:
         is_number = isinstance(x, float | np.ndarray) and np.ndim(x) == 0
         return _Value(_Kind.ZERO) if is_number and x == 0 else _Value()
@@ -174,31 +210,38 @@ class _Uses(Interpreter[_Value]):
 
     def operation(self, eqn: JaxprEqn) -> Rule:
         name = eqn.primitive.name
-        kinds = [x.aval for x in (*eqn.invars, *eqn.outvars)]
+        types = [x.aval for x in (*eqn.invars, *eqn.outvars)]
+        are_arrays = [bool(getattr(x, "shape", ())) for x in types]
         # A cast to fewer bits would round the divided model, and not the true one.
         rounds = (
             name == "convert_element_type"
-            and kinds[1].dtype.itemsize < kinds[0].dtype.itemsize
+            and types[1].dtype.itemsize < types[0].dtype.itemsize
         )
+        if any(are_arrays):
+            self.axes |= axes_of(eqn)
 
         def rule(values: list[_Value], events: Events) -> Sequence[_Value]:
+            kinds = {x.kind for x in values}
             if name in PASSING:
                 return values
-            if name in MOVES and not rounds:
+            if name in MOVES and not (rounds and _reads_of(values)):
                 return [_highest(values)] * len(eqn.outvars)
-            if name in SUMS:
+            if name in SUMS and _reads_of(values):
                 return [_sum(name, values, events)]
+            if name in SUMS:
+                if any(are_arrays) and _Kind.PENALTY in kinds and kinds & {*STEPS}:
+                    self.adds_penalty = True
+                return [_highest(values)]
             if name == "select_n":
                 return [_highest(values[1:])]
             if name in ("mul", "div"):
-                for factor in (1, 0) if name == "mul" else (1,):
-                    if not kinds[factor].shape and not values[factor].reads:
-                        return [_scaled(values[1 - factor], values[factor])]
+                for k in (1, 0) if name == "mul" else (1,):
+                    factor, value = values[k], values[1 - k]
+                    is_mask = factor.kind <= _Kind.OTHER and value.reads
+                    if is_mask or not (are_arrays[k] or factor.reads):
+                        return [_scaled(value, factor)]
             if name in ("eq", "ne") and all(x.reads for x in values):
                 return [_Value()]  # Two models are equal in any variables.
-            events += [_Event(x, is_linear=False) for x in values if x.reads]
-            has_step = any(x.kind in (_Kind.STEP, _Kind.SIGN) for x in values)
-            kind = _Kind.STEP if has_step else _Kind.OTHER
-            return [_Value(_Kind.SIGN if name == "sign" else kind)] * len(eqn.outvars)
+            return [_nonlinear(name, values, events)] * len(eqn.outvars)
 
         return rule

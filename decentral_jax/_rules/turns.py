@@ -12,7 +12,7 @@ from jax import lax
 
 from decentral_jax._collectives.devices import computed_before_use
 from decentral_jax._core.numbers import PyTree, widened
-from decentral_jax._rules.block_rule import Blocks, message_bytes
+from decentral_jax._rules.block_rule import Blocks
 
 # A leaf with fewer blocks per fragment is joined with others before it is divided.
 FEWEST_BLOCKS = 16
@@ -56,28 +56,7 @@ class Turns:
             count = sum(self._blocks[i].count for i in numbers)
             return _Unit(tuple(numbers), count, math.ceil(count / fragments))
 
-        self._lengths = [length for length, _ in members]
         self._groups = [[unit(x) for x in units.values()] for units in members.values()]
-
-    @property
-    def is_mostly_padding(self) -> bool:
-        """Whether a fragment has more entries that fill it than entries of blocks."""
-        n = self._num_workers
-        counts = [sum(x.each for x in units) for units in self._groups]
-        pairs = zip(counts, self._lengths, strict=True)
-        return sum((-count % n - count) * length for count, length in pairs) > 0
-
-    @property
-    def nbytes(self) -> int:
-        """The bytes of a fragment's compressed change, plus those of its mean."""
-        n = self._num_workers
-        counts = [math.ceil(sum(x.each for x in units) / n) for units in self._groups]
-        # With the mean, each worker sends two float32 norms for the diagnostics.
-        return 8 * n + sum(
-            n * message_bytes(count, length, is_mean=is_mean)
-            for count, length in zip(counts, self._lengths, strict=True)
-            for is_mean in (False, True)
-        )
 
     def take(
         self, tree: PyTree, turn: jax.Array
@@ -127,24 +106,6 @@ class Turns:
 def entry_bits(leaf: jax.Array) -> int:
     """Returns the bits of an entry in an all-reduce; those of float64 count as 32."""
     return min(32, 8 * jnp.result_type(leaf).itemsize)
-
-
-def fitting_turns(
-    leaves: Sequence[jax.Array], num_workers: int, budget: float, least_period: int
-) -> tuple[int, int]:
-    """Returns a period, and fragments that send at most `budget` bytes per step.
-
-    Each step has a fragment of its own, unless padding would then waste many bytes.
-    A model that is mostly padding even as one fragment exceeds the budget.
-    """
-
-    def nbytes(fragments: int) -> int:
-        return Turns(leaves, fragments, num_workers).nbytes
-
-    shortest = math.ceil(nbytes(1) / budget) if budget else 1
-    if shortest > 2 * least_period and Turns(leaves, 1, num_workers).is_mostly_padding:
-        return least_period, 1
-    return shortest_turns(nbytes, budget, max(shortest, least_period))
 
 
 def shortest_turns(

@@ -85,7 +85,7 @@ def send_less(
         the flat rule.
       outer: The rule. "mean" is the one above, and the default. "flat", the default
         with `streaming`, is `dj.flat_exchange`. It lengthens the mean change by the
-        workers' disagreement, so it takes your optimizer without a wrapper.
+        workers' disagreement, so it adds no wrapper, and switches one of yours off.
       axis_name: Name of the JAX axis that runs over the workers, as in `jax.vmap`.
 
     Returns:
@@ -113,8 +113,10 @@ def send_less(
     check_bool("different_data", different_data)
     check_axis_name(axis_name)
     is_flat = _checked_outer(outer, check_bool("streaming", streaming)) == "flat"
-    local = local_optimizer(optimizer, axis_name)
-    if not is_flat:
+    if is_flat:
+        # This rule makes up for the noise, so the optimizer must not do that, too.
+        local = local_optimizer(optimizer, axis_name, noise=1)
+    else:
         local = local_optimizer(for_workers_once(optimizer), axis_name)
 
     def algorithm(params: optax.Params | None, num_workers: int) -> Optimizer:
@@ -122,10 +124,8 @@ def send_less(
         params = require_params(params, "send_less")
         check_trees("params", params)
         if is_flat:
-            # The correction sends as much as the exchange.
-            own_ratio = 2 * ratio if different_data else ratio
             period, averaging = flat_averaging(
-                params, own_ratio, num_steps, streaming, axis_name
+                params, ratio, _share(different_data), num_steps, streaming, axis_name
             )
             parts = local, averaging
         else:
@@ -164,6 +164,11 @@ def _checked_outer(outer: Outer | None, streaming: bool) -> Outer:
             "arguments."
         )
     return outer
+
+
+def _share(different_data: bool) -> float:
+    """Returns the exchange's share of the bytes; the correction sends as much."""
+    return 1 / 2 if different_data else 1.0
 
 
 def _shortened(local: Optimizer, divisor: float) -> Optimizer:
@@ -213,5 +218,5 @@ def period_of_send_less(
     mean_bits = statistics.fmean(map(entry_bits, leaves), sizes) if any(sizes) else 32
     # Changes are widened before they are compressed, so magnitudes have 32 bits.
     sent_bits = CODEC.bits * (1 + 32 / CODEC.block)
-    saving = mean_bits / sent_bits / (2 if different_data else 1)
+    saving = _share(different_data) * mean_bits / sent_bits
     return period_for(ratio, saving, num_steps)

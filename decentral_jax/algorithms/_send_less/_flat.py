@@ -29,21 +29,29 @@ TOLERANCE = 1.02
 def flat_averaging(
     params: optax.Params,
     ratio: float,
+    share: float,
     num_steps: int | None,
     streaming: bool,
     axis_name: AxisName,
 ) -> tuple[int, Optimizer]:
-    """Returns the period, and the transformation that follows the optimizer."""
+    """Returns the period, and the transformation that follows the optimizer.
+
+    That may send a `share` of the bytes that `ratio` allows.
+    """
     exchange = _in_fragments if streaming else _as_a_whole
-    return exchange(params, ratio, num_steps, axis_name)
+    return exchange(params, ratio, share, num_steps, axis_name)
 
 
 def _as_a_whole(
-    params: optax.Params, ratio: float, num_steps: int | None, axis_name: AxisName
+    params: optax.Params,
+    ratio: float,
+    share: float,
+    num_steps: int | None,
+    axis_name: AxisName,
 ) -> tuple[int, Optimizer]:
     whole = all_reduce_bytes(params)
     saving = whole / exchanged_bytes(params) if whole else 1.0
-    period = period_for(ratio, saving, num_steps)
+    period = period_for(ratio, share * saving, num_steps)
     exchange = transforms.flat_exchange(
         period=period, num_steps=num_steps, axis_name=axis_name
     )
@@ -53,11 +61,18 @@ def _as_a_whole(
 
 
 def _in_fragments(
-    params: optax.Params, ratio: float, num_steps: int | None, axis_name: AxisName
+    params: optax.Params,
+    ratio: float,
+    share: float,
+    num_steps: int | None,
+    axis_name: AxisName,
 ) -> tuple[int, Optimizer]:
-    turns = flat_turns(params, ratio, num_steps)
+    def turns_for(ratio: float) -> tuple[int, int] | None:
+        return flat_turns(params, ratio / share, num_steps)
+
+    turns = turns_for(ratio)
     if turns is None:
-        raise too_short(ratio, num_steps, lambda x: flat_turns(params, x, num_steps))
+        raise too_short(ratio, num_steps, turns_for)
     period, fragments = turns
     return period, stream_flat_changes(
         period=period, fragments=fragments, num_steps=num_steps, axis_name=axis_name

@@ -22,18 +22,16 @@ def for_workers_once(optimizer: OptimizerLike) -> OptimizerLike:
     wrapped = for_workers(plain)
 
     def init_fn(params):
-        return (plain if _allows_for_noise(plain.init(params)) else wrapped).init(
-            params
-        )
+        state = plain.init(params)
+        return state if _allows_for_noise(state) else wrapped.init(params)
 
     def update_fn(updates, state, params=None, **extra_args):
         # A user's own `for_workers` at the top has the same state as ours.
         is_ours = isinstance(state, ForWorkersState) and not _allows_for_noise(
             jax.eval_shape(plain.init, params)
         )
-        return (wrapped if is_ours else plain).update(
-            updates, state, params, **extra_args
-        )
+        update = (wrapped if is_ours else plain).update
+        return update(updates, state, params, **extra_args)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 

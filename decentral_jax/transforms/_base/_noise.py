@@ -46,17 +46,6 @@ def with_corrected_noise() -> Iterator[None]:
         yield
 
 
-def check_not_corrected() -> None:
-    """Checks that gradients, which are about to be averaged, have their own scale."""
-    if _AROUND.value.is_corrected:
-        raise ValueError(
-            "dj.for_workers, which dj.send_less applies, scales each worker's "
-            "gradients differently, so the optimizer in it must not average them: "
-            "average first, as in optax.chain(dj.average_gradients(axis_name=...), "
-            "dj.send_less(optimizer, ...))."
-        )
-
-
 def check_noise_arguments(num_workers: Any, axis_name: AxisName | None) -> None:
     """Checks the arguments of `noise_left`. An array is an injected hyperparameter."""
     if num_workers is not None and not isinstance(num_workers, jax.Array):

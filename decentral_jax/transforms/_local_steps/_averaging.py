@@ -38,7 +38,6 @@ from decentral_jax.transforms._base._batch_weights import (
     weight_of_change,
 )
 from decentral_jax.transforms._base._checked import check_exchange, checked, states_in
-from decentral_jax.transforms._base._noise import check_not_corrected
 from decentral_jax.transforms._base._stacks import Elementwise, Stacks, on_leaves
 from decentral_jax.transforms._base._worker_shares import (
     times_share,
@@ -91,7 +90,6 @@ def average_gradients(
 
     def update_fn(updates, state, params, *, worker_weight=None, **extra_args):
         check_dtypes("updates", updates, jnp.inexact)
-        check_not_corrected()
         updates = weighted_gradients(updates, worker_weight, axis_name)
         return average(updates, axis_name, wire_dtype=wire_dtype), state
 

@@ -59,17 +59,15 @@ def mean_exchange(
         # The decay of unused rows travels as one number per leaf. Compression would
         # bury it in the errors of the used rows.
         stack, unstack = stacked(leaves, models)
-        are_stacks = [x.ndim > 0 for x in stack(np.arange(len(leaves)))]
-        rests, decays = [], []
-        for is_stack, *arrays in zip(
-            are_stacks, stack(leaves), stack(models), strict=True
-        ):
-            rest, decay = (jax.vmap(_without_decay) if is_stack else _without_decay)(
-                *arrays
-            )
-            rests.append(rest)
-            decays.append(decay)
-        changes = structure.unflatten(unstack(rests))
+        stacks = zip(
+            stack(np.arange(len(leaves))), stack(leaves), stack(models), strict=True
+        )
+        parts = [
+            (jax.vmap(_without_decay) if numbers.ndim else _without_decay)(*arrays)
+            for numbers, *arrays in stacks
+        ]
+        changes = structure.unflatten(unstack([rest for rest, _ in parts]))
+        decays = [decay for _, decay in parts]
 
         mean, inner = feedback.update(changes, state.inner, params, **extra_args)
         state, decays = measured(

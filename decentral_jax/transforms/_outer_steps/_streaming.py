@@ -68,8 +68,8 @@ def stream_changes(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Exchanges the workers' changes at two bits per entry, one fragment at a time.
 
-    Chain it after any optimizer. `dj.send_less` with `streaming=True` does that, and
-    chooses the arguments. Sites without a `period` follow the same rule.
+    Chain it after any optimizer. Sites with `outer="adaptive"` and no `period` follow
+    the same rule. `dj.send_less` with `streaming=True` has the flat rule instead.
 
     Each block of the parameters, usually a row, is exchanged once per period of
     :math:`H` steps, with error feedback. Its mean change :math:`d` is split into the

@@ -14,8 +14,16 @@ from jax import lax
 
 from decentral_jax._collectives.axis import AxisName
 from decentral_jax._collectives.explicit import for_any_axes
+from decentral_jax._collectives.model_axes import named_model_axes
 from decentral_jax._core.checks import as_transformation, check_arrays
-from decentral_jax._core.numbers import PyTree, fitted, wide, wide_zeros, with_dtypes_of
+from decentral_jax._core.numbers import (
+    PyTree,
+    fitted,
+    is_narrow,
+    wide,
+    wide_zeros,
+    with_dtypes_of,
+)
 from decentral_jax._core.varying import varying_along, varying_axes
 from decentral_jax._jaxpr_analysis.jaxprs import run_program
 from decentral_jax._jaxpr_analysis.model_uses import ModelUses, model_uses
@@ -88,7 +96,8 @@ def for_workers(
 
     Raises:
       TypeError, ValueError: If an argument is invalid. `update` raises a ValueError if
-        `optimizer` projects the parameters, or averages the gradients.
+        `optimizer` projects the parameters, adds a penalty other than a weight decay,
+        or averages the gradients. Wrap only the part that takes the step then.
 
     Example:
       >>> import decentral_jax as dj, optax
@@ -118,8 +127,7 @@ def for_workers(
         with with_corrected_noise():
             # An algorithm cannot see master weights through the change of variables.
             inner_state = follow(updates, state.inner_state, params, **extra_args)
-            # Rounding the divided model to half precision would move the model.
-            given = jax.tree.map(_widened, (updates, inner_state, params))
+            given = _widened(inner.init, updates, inner_state, params)
             steps, inner_state = _in_other_variables(inner.init, update, gains, *given)
         inner_state = with_dtypes_of(inner_state, state.inner_state)
         return with_dtypes_of(steps, updates), state._replace(inner_state=inner_state)
@@ -127,8 +135,21 @@ def for_workers(
     return on_whole_model(for_any_axes(init_fn, update_fn))
 
 
-def _widened(x: Any) -> Any:
-    return wide(x) if jnp.issubdtype(jnp.result_type(x), jnp.floating) else x
+def _widened(
+    init: Any, gradients: PyTree, state: PyTree, params: PyTree
+) -> tuple[PyTree, PyTree, PyTree]:
+    """Returns the arguments of `update` as they would be without half precision.
+
+    Rounding the divided model would move the model. Parts of the state whose dtype is a
+    setting keep it, because the branches of a guard must return the same dtypes.
+    """
+    if not is_narrow((gradients, params)):
+        return gradients, state, params
+    gradients, params = jax.tree.map(wide, (gradients, params))
+    like = jax.eval_shape(init, gradients if params is None else params)
+    leaves, structure = jax.tree.flatten(state)
+    leaves = with_dtypes_of(leaves, jax.tree.leaves(like))
+    return gradients, structure.unflatten(leaves), params
 
 
 def _next_gains(
@@ -181,7 +202,7 @@ def _in_other_variables(
     model_gains = _like_params(gains, params)
     params = jax.tree.map(_varying_like, params, model_gains)
     uses = model_uses(init, update, gradients, state, params)
-    _check_equivariant(uses)
+    _check_uses(uses)
     # Lion takes the sign of its momentum, which has less noise than a gradient.
     leaves, structure = jax.tree.flatten(gains)
     pairs = zip(leaves, uses.are_signs, strict=True)
@@ -234,13 +255,24 @@ def _multiplied(x: jax.Array, gain: jax.Array) -> jax.Array:
     return x * gain.astype(x.dtype)
 
 
-def _check_equivariant(uses: ModelUses) -> None:
+def _check_uses(uses: ModelUses) -> None:
+    """Checks that the change of variables leaves the optimizer's meaning as it is."""
+    if uses.axes - (named_model_axes() or frozenset()):
+        raise ValueError(
+            "dj.for_workers, which dj.send_less applies, scales each worker's "
+            "gradients differently, so the optimizer in it must not average them: "
+            "average first, as in optax.chain(dj.average_gradients(axis_name=...), "
+            "dj.send_less(optimizer, ...)), or wrap only the part that takes the step, "
+            "as in dj.all_reduce_sgd(dj.for_workers(optimizer), axis_name=...). "
+            "dj.send_less then adds no wrapper."
+        )
     if not uses.is_equivariant:
         raise ValueError(
             "dj.for_workers, which dj.send_less applies, cannot lengthen the steps of "
-            "this optimizer, because it projects or rounds the new parameters, or "
-            "hides a norm of them and a decay in one conditional or jit: wrap "
-            "only the part that takes the step, as in "
+            "this optimizer, because it projects, rounds, or records the new "
+            "parameters, adds a penalty that is no multiple of them, or hides a norm "
+            "of them and a decay in one conditional or jit: wrap only the part that "
+            "takes the step, as in "
             "optax.chain(dj.for_workers(optax.adam(1e-3)), projection). dj.send_less "
             "then adds no wrapper."
         )
