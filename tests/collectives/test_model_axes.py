@@ -76,7 +76,7 @@ def test_types_that_leave_a_doubt_are_refused(fn, second, standard_promotion):
 
 @pytest.mark.parametrize(
     "options",
-    [{"outer": "adaptive"}, {"outer": "flat"}, {"streaming": True}],
+    [{"outer": "mean"}, {"outer": "flat"}, {"streaming": True}],
     ids=str,
 )
 def test_an_axis_without_a_name_couples_nothing(options, standard_promotion):

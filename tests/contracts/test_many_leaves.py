@@ -24,7 +24,7 @@ MOST |= dict.fromkeys(["diloco", "noloco", "diloco_fragments"], 25)
 MOST |= dict.fromkeys(["diloco_streaming", "noloco_streaming"], 25)
 MOST["worker_adamw"] = 35  # Like those of optax, this optimizer takes each leaf alone.
 MOST["send_less_flat"] = 35  # It cuts each leaf into tiles.
-MOST["send_less_flat_streaming"] = 45
+MOST["send_less_streaming"] = 45
 
 
 def model(leaves):

@@ -110,11 +110,8 @@ def idle_drift(tx, shape=8, scale=1e6):
 
 
 # These hold no estimate of a gradient, but their idle entries take a slow random walk.
-UNKEPT = "nobody keeps the error of the mean of a block that also has used entries"
 WANDERING = {
     "powersgd": "the mean of large residuals has rounding errors above Adam's eps",
-    "send_less_streaming": UNKEPT,
-    "send_less_streaming_different_data": UNKEPT,
 }
 
 

@@ -101,6 +101,24 @@ class DriftCorrection:
         return G
 
 
+def with_flat_rule(
+    rule, grad_fn, x0, n, optimizer, steps, shapes, turns, num_steps, different_data
+):
+    """`send_less` with the flat rule, which takes the optimizer as it is.
+
+    `rule` is the module `flat` or `flat_streaming`, and `turns` has the period and any
+    number of fragments. It returns the trajectory, [steps + 1, n, d].
+    """
+    corrected = DriftCorrection(turns[0], [math.prod(shape) for shape in shapes])
+
+    def descent(t, X):
+        G = gradients(grad_fn, t, X)
+        return -optimizer(corrected(t, G) if different_data else G, X)
+
+    path, _ = rule.with_local_steps(x0, n, steps, descent, shapes, *turns, num_steps)
+    return np.array([same_start(x0, n), *path])
+
+
 def send_less(
     grad_fn, x0, n, optimizer, steps, ratio, shapes, different_data=False, messages=None
 ):

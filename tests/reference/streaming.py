@@ -7,7 +7,6 @@ import numpy as np
 
 from .basics import gradients, rate, same_start
 from .compression import block_quantize, cast_bfloat16
-from .two_bit_exchange import balanced
 
 
 class StreamingRun(NamedTuple):
@@ -46,13 +45,10 @@ def two_bits(v, length):
     return cast_bfloat16(block_quantize(filled, 2, length, keep_zeros=True))[: len(v)]
 
 
-def outer_step(z, m, d, rho, period, remaining, shortening):
+def outer_step(z, m, d, rho, period, remaining):
     """The next common block and its momentum."""
     a = min(period / 160, 1 / 5)
     phi = min(1, a * remaining / (2 * period))
-    if shortening < 1:
-        m = (1 - a) * m + a / period * (1 / shortening - 1) * d
-        return z - d - phi * period * m, m
     changed = np.where(d == 0, 0, z)
     parallel = changed * (d @ changed) / ((changed @ changed) or 1)
     delta = max(rho, 1 / 3) if d @ changed > 0 else 1
@@ -74,8 +70,6 @@ def stream_changes(
     *,
     momentum=0.0,
     decay=0.0,
-    is_shortened=False,
-    corrected_leaves=None,
 ):
     """Local SGD, chained with `stream_changes`.
 
@@ -92,10 +86,6 @@ def stream_changes(
       weights: of the workers, [n], or None.
       momentum: of each worker's SGD.
       decay: weight decay that each worker adds to its gradient.
-      is_shortened: as in `send_less`, whether SGD gets the gradient times s, the
-        agreement of the diagnostics within [1 / min(n, 5), 1].
-      corrected_leaves: the sizes of the leaves, to correct the drift as `send_less`
-        does for different data.
 
     Returns:
       A StreamingRun.
@@ -109,11 +99,10 @@ def stream_changes(
     z = np.array(x0, np.float64)
     m = np.zeros_like(z)
     X = same_start(z, n)
-    M, E, sent, corrections, returned = (np.zeros_like(X) for _ in range(5))
+    M, E, sent = (np.zeros_like(X) for _ in range(3))
     measured = np.zeros(2)
     run = [(X.copy(), *measured)]
     for t in range(steps):
-        s = np.clip(measured[0], 1 / min(n, 5), 1) if is_shortened else 1
         fragment = fragments[(t // stride - 1) % len(fragments)] if t >= stride else []
         if t % stride == 0:
             remaining = math.inf if num_steps is None else max(0, num_steps - t)
@@ -128,7 +117,7 @@ def stream_changes(
                 d = two_bits(mean, length)
                 rho = np.clip(mean @ mean / spread, shares @ shares, 1) if spread else 1
                 rho = cast_bfloat16(np.float64(rho))
-                z[b], m[b] = outer_step(z[b], m[b], d, rho, period, remaining, s)
+                z[b], m[b] = outer_step(z[b], m[b], d, rho, period, remaining)
                 agreements += [rho] if d.any() else []
                 residual += shares @ np.sum(E[own] ** 2, 1)
                 change += shares @ np.sum(D**2, 1)
@@ -136,15 +125,7 @@ def stream_changes(
                 new = np.mean(agreements), math.sqrt(residual / (change or np.inf))
                 measured += (new - measured) / len(fragments)
 
-        G = gradients(grad_fn, t, X) - corrections
-        returned += G
-        if corrected_leaves and (t + 1) % period == 0:
-            H = returned / period
-            mean, errors = balanced(H, [np.arange(len(z))], corrected_leaves)
-            corrections += H - errors - mean
-            corrections *= min(1, 2 / math.sqrt(period))
-            returned = np.zeros_like(X)
-        M = momentum * M + s * (G + decay * X)
+        M = momentum * M + gradients(grad_fn, t, X) + decay * X
         X = X - rate(learning_rate, t) * M
 
         if t % stride == delay - 1:

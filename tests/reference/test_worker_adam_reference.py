@@ -1,12 +1,10 @@
-"""Checks the references in `worker_adam` and `send_less_mean`, without the library."""
+"""Checks the references in `worker_adam`, without the library."""
 
 import numpy as np
 import optax
 import pytest
 from numpy.testing import assert_allclose
 
-from .send_less import send_less
-from .send_less_mean import send_less_mean
 from .worker_adam import accum_adamw, gossip, worker_adamw
 
 OPTIONS = {"b1": 0.8, "b2": 0.95, "eps": 1e-2, "weight_decay": 0.1}
@@ -81,35 +79,3 @@ def test_gossip_mixes_after_each_workers_own_step():
     for t, X in enumerate(run[:-1]):
         U = [updates[i](x - targets[t, i], x) for i, x in enumerate(X)]
         assert_allclose(run[t + 1], W @ (X + U), rtol=1e-11)
-
-
-def test_send_less_mean_is_send_less_without_agreement_and_outer_momentum():
-    n, steps, targets = 4, 30, normal(30, 4, 24)
-
-    def grad_fn(t, i, x):
-        return x - targets[t, i] - i
-
-    for ratio, different_data in (30, False), (30, True), (60, True):
-        shared = {
-            "ratio": ratio,
-            "different_data": different_data,
-            "leaves": [16, 8],
-            "messages": [np.arange(16), np.arange(16, 24)],
-        }
-        # `num_steps=0` turns the outer momentum off. The learning rate undoes the
-        # factor rho, which each shorter run gives for its next step.
-        rates = []
-        for t in range(steps + 1):
-            problem = grad_fn, np.ones(24), n, rates.__getitem__, t
-            expected = send_less(*problem, num_steps=0, **shared)
-            rates.append(schedule(t) / np.clip(expected.agreement[-1], 1 / n, 1))
-        run = send_less_mean(grad_fn, np.ones(24), n, schedule, steps, **shared)
-        assert_allclose(run, expected.params, atol=1e-11)
-
-
-def test_send_less_mean_keeps_the_local_momentum_across_exchanges():
-    g = normal(24)
-    run = send_less_mean(
-        lambda t, i, x: g, np.zeros(24), 4, 0.1, 3, 30, False, [24], momentum=0.5
-    )
-    assert_allclose(run[3] - run[2], np.tile(-0.1 * 1.75 * g, (4, 1)), rtol=1e-11)

@@ -15,21 +15,21 @@ import optax
 from hypothesis import strategies as st
 
 import decentral_jax as dj
-from decentral_jax._rules.turns import fitting_turns
+from decentral_jax.algorithms._send_less._flat import flat_turns
 from tests.reference import (
     asynchronous,
     averaging,
     compression,
     default_detag,
+    flat_streaming,
+    for_workers,
     gossip,
     local_updates,
     send_less,
-    streaming,
     tracking,
 )
 from tests.support import registry
 from tests.support.dense_compressors import dense
-from tests.support.streaming_runs import fragments_of
 
 C = dj.compression
 # Injectable numbers are exactly representable in bfloat16.
@@ -296,25 +296,22 @@ def _diloco(g, x, s, period, outer_rate, outer_momentum):
 
 
 def _send_less(g, x, s, ratio, num_steps, different_data, momentum):
+    optimizer = for_workers.sgd(RATE, momentum or 0.0)
     return send_less.send_less(
-        *(g, x, s.n, RATE, STEPS, ratio, num_steps, different_data, s.sizes),
-        momentum=momentum or 0.0,
+        g, x, s.n, optimizer, STEPS, ratio, s.shapes, different_data
     ).params
 
 
 def _streaming(g, x, s, ratio, num_steps, different_data, momentum):
     """The period and the fragments are those that the library chooses."""
+    if not x.size:
+        return np.zeros((STEPS + 1, s.n, 0))
     leaves = [np.zeros(shape) for shape in s.shapes]
-    halves = 2 if different_data else 1
-    budget, least = 8 * x.size / ratio / halves, math.ceil(ratio * halves / 15.06)
-    period, fragments = fitting_turns(leaves, s.n, budget, least)
-    return streaming.stream_changes(
-        *(g, x, s.n, RATE, STEPS, fragments_of(s.shapes, fragments), period),
-        num_steps=num_steps,
-        momentum=momentum or 0.0,
-        is_shortened=True,
-        corrected_leaves=s.sizes if different_data else None,
-    ).params
+    turns = flat_turns(leaves, 2 * ratio if different_data else ratio)
+    return send_less.with_flat_rule(
+        *(flat_streaming, g, x, s.n, for_workers.sgd(RATE, momentum or 0.0), STEPS),
+        *(s.shapes, turns, num_steps, different_data),
+    )
 
 
 def _shares(s):
@@ -496,7 +493,7 @@ ALGORITHMS = {
     "send_less": Algorithm(
         {
             "ratio": only(20, 35, 1),
-            "num_steps": only(8, 100),
+            "num_steps": only(None, 8),
             "different_data": st.booleans(),
             "momentum": MOMENTUM,
         },
@@ -505,7 +502,7 @@ ALGORITHMS = {
     ),
     "send_less_streaming": Algorithm(
         {
-            "ratio": only(10, 20, 1),
+            "ratio": only(2, 4, 1),
             "num_steps": only(None, 100),
             "different_data": st.booleans(),
             "momentum": MOMENTUM,

@@ -20,15 +20,15 @@ from tests.reference import (
     default_detag,
     flat,
     flat_streaming,
+    for_workers,
     gossip,
     local_updates,
     send_less,
-    send_less_mean,
     streaming,
     tracking,
     worker_adam,
 )
-from tests.support.dense_compressors import LEAVES, dense
+from tests.support.dense_compressors import dense
 from tests.support.layouts import Shape
 
 RING = dj.topology.ring(8)
@@ -186,6 +186,21 @@ def _worker_adamw(topology):
         ),
         finds_optimum=False,  # Adam's step size does not depend on the distance
         local=local,
+        sent=(80,),
+        topology=topology,
+        order=ATC,
+    )
+
+
+def _for_workers(topology):
+    return _algorithm(
+        dj.d_psgd,
+        lambda g, x, lr, steps: for_workers.gossip(
+            *(g, x, topology.matrix),
+            *(for_workers.for_workers(for_workers.adamw(lr), 8), steps),
+        ),
+        finds_optimum=False,  # Adam's step size does not depend on the distance
+        local=lambda learning_rate: dj.for_workers(adamw(learning_rate)),
         sent=(80,),
         topology=topology,
         order=ATC,
@@ -494,43 +509,32 @@ def _diloco(period, fragments, topology=None, **overlap):
 # Bytes of an exchange of `send_less`: twice a part of two bit planes and two magnitudes
 # to seven workers, and an all-reduce of two numbers.
 TWO_BITS = 2 * 7 * (2 + 2 * 4)
-AGREEMENT = 2 * 7 / 8 * (2 * 4)
+EXCHANGE = TWO_BITS + 2 * 7 / 8 * (2 * 4)
 # The correction also tells which rows are idle: twice one byte to seven workers.
 CORRECTION = TWO_BITS + 2 * 7
 
 
-def _send_less(ratio, num_steps, different_data, momentum, **fields):
-    """The momentum fades out before a trajectory ends."""
+SHAPES = [(4,), (2, 3)]  # of the trajectories' leaves
+# Pairs of a worker's optimizer and its reference, both from the learning rate.
+PLAIN = None, for_workers.sgd
+HEAVY_BALL = momentum_sgd(0.5), functools.partial(for_workers.sgd, momentum=0.5)
+ADAMW = adamw, for_workers.adamw
+
+
+def _send_less(optimizers, ratio, different_data=False, **fields):
+    """tests/algorithms/test_send_less.py has larger leaves, and rows that decay."""
+    local, reference = optimizers
     return _algorithm(
         dj.send_less,
         lambda g, x, lr, steps: (
             send_less.send_less(
-                *(g, x, 8, lr, steps, ratio, num_steps, different_data, LEAVES),
-                momentum=momentum or 0.0,
+                g, x, 8, reference(lr), steps, ratio, SHAPES, different_data
             ).params
         ),
-        local=momentum_sgd(momentum),
+        local=local,
         joins_leaves=True,
         ratio=ratio,
-        num_steps=num_steps,
         different_data=different_data,
-        **fields,
-    )
-
-
-def _plain_mean(ratio, different_data, momentum, **fields):
-    return _algorithm(
-        dj.send_less,
-        lambda g, x, lr, steps: send_less_mean.send_less_mean(
-            *(g, x, 8, lr, steps, ratio, different_data, LEAVES),
-            momentum=momentum or 0.0,
-        ),
-        local=momentum_sgd(momentum),
-        joins_leaves=True,
-        ratio=ratio,
-        num_steps=22,
-        different_data=different_data,
-        outer="mean",
         **fields,
     )
 
@@ -540,27 +544,30 @@ def _plain_mean(ratio, different_data, momentum, **fields):
 FRAGMENT = 7 * (2 * (2 * 2 + 2 * 2) + 2 + 2 * 4)
 
 
-def _streaming(ratio, period, different_data, momentum, **fields):
-    """tests/algorithms/test_send_less_streaming.py has models of several fragments."""
-    fragments = [streaming.blocks_of([(size,) for size in LEAVES])]
+def _streamed(optimizer, period, num_steps, axis_name="workers"):
+    exchange = dj.stream_changes(
+        period=period, fragments=1, num_steps=num_steps, axis_name=axis_name
+    )
+    return optax.chain(optimizer, exchange)
+
+
+def _stream_changes(period, num_steps):
+    """tests/transforms/test_streaming.py has models of several fragments."""
+    fragments = [streaming.blocks_of(SHAPES)]
     return _algorithm(
-        dj.send_less,
+        _streamed,
         lambda g, x, lr, steps: (
             streaming.stream_changes(
-                *(g, x, 8, lr, steps, fragments, period),
-                num_steps=15,
-                momentum=momentum or 0.0,
-                is_shortened=True,
-                corrected_leaves=LEAVES if different_data else None,
+                g, x, 8, lr, steps, fragments, period, num_steps=num_steps, momentum=0.5
             ).params
         ),
-        local=momentum_sgd(momentum),
+        # Nobody keeps the error of the compressed mean, which lasting differences bias.
+        finds_optimum=False,
+        local=momentum_sgd(0.5),
+        sent=(FRAGMENT, *[0] * (period - 1)),
         joins_leaves=True,
-        ratio=ratio,
-        num_steps=15,
-        different_data=different_data,
-        streaming=True,
-        **fields,
+        period=period,
+        num_steps=num_steps,
     )
 
 
@@ -569,27 +576,22 @@ def _streaming(ratio, period, different_data, momentum, **fields):
 TILE = 7 * (2 * (2 * 2 + 2 * 2 + 2) + 2)
 
 
-def _flat(ratio, turns, num_steps, streaming=False, **fields):
-    """`turns` has the period, and any fragments, of the trajectories' two leaves."""
-    rule = flat_streaming if streaming else flat
-
-    def reference(g, x, lr, steps):
-        def descent(t, models):
-            rate = lr(t) if callable(lr) else lr
-            return rate * np.array([g(t, i, y) for i, y in enumerate(models)])
-
-        path, _ = rule.with_local_steps(
-            x, 8, steps, descent, [(4,), (2, 3)], *turns, num_steps
-        )
-        return np.array([np.tile(x, (8, 1)), *path])
-
+def _flat(optimizers, ratio, turns, num_steps, different_data=False, **fields):
+    """`turns` has the period, and with streaming the fragments, of `SHAPES`."""
+    local, reference = optimizers
+    is_streamed = len(turns) > 1
     return _algorithm(
         dj.send_less,
-        reference,
+        lambda g, x, lr, steps: send_less.with_flat_rule(
+            flat_streaming if is_streamed else flat,
+            *(g, x, 8, reference(lr), steps, SHAPES, turns, num_steps, different_data),
+        ),
+        local=local,
+        joins_leaves=True,  # All leaves set its period.
         ratio=ratio,
         num_steps=num_steps,
-        outer="flat",
-        streaming=streaming,
+        different_data=different_data,
+        **{"streaming": True} if is_streamed else {"outer": "flat"},
         **fields,
     )
 
@@ -798,6 +800,7 @@ ALGORITHMS = {
     "d_psgd_atc_schedule": _d_psgd(SCHEDULE, ATC),
     "d_psgd_atc_negative": _d_psgd(FAST_STAR, ATC),
     "worker_adamw": _worker_adamw(RING),
+    "for_workers": _for_workers(RING),
     "clipped_gossip": _algorithm(
         _robust,
         lambda g, x, lr, steps: gossip.clipped_gossip(
@@ -934,40 +937,31 @@ ALGORITHMS = {
     "diloco_streaming": _diloco(7, 2, delay=2, blend=0.25),
     "noloco": _diloco(3, 1, dj.topology.random_matching(8, 4)),
     "noloco_streaming": _diloco(7, 2, dj.topology.random_matching(8, 4), delay=2),
-    "send_less": _send_less(40, 22, False, 0.5, sent=(0, 0, TWO_BITS + AGREEMENT)),
+    # With 16 gradients per period, the rule is the plain mean.
+    "send_less": _send_less(HEAVY_BALL, 30, sent=(0, EXCHANGE)),
+    # With 72 gradients per period, the rule flattens, and shortens the local steps.
+    "send_less_long_period": _send_less(
+        ADAMW, 130, finds_optimum=False, sent=(*[0] * 8, EXCHANGE)
+    ),
     "send_less_different_data": _send_less(
-        30, 22, True, None, sent=(0, 0, 0, TWO_BITS + AGREEMENT + CORRECTION)
+        PLAIN, 30, True, sent=(0, 0, 0, EXCHANGE + CORRECTION)
     ),
     # With a period of 5, the correction has the strength 0.89, and some drift remains.
     "send_less_weak_correction": _send_less(
-        *(35, 22, True, None),
-        finds_optimum=False,
-        sent=(0, 0, 0, 0, TWO_BITS + AGREEMENT + CORRECTION),
+        PLAIN, 35, True, finds_optimum=False, sent=(0, 0, 0, 0, EXCHANGE + CORRECTION)
     ),
-    "send_less_mean": _plain_mean(40, False, 0.5, sent=(0, 0, TWO_BITS + AGREEMENT)),
-    "send_less_mean_different_data": _plain_mean(
-        30, True, None, sent=(0, 0, 0, TWO_BITS + AGREEMENT + CORRECTION)
+    # The flat rule alone corrects no lasting differences of the data.
+    "send_less_flat": _flat(PLAIN, 4, [3], 22, finds_optimum=False, sent=(0, TILE)),
+    "send_less_flat_different_data": _flat(
+        PLAIN, 2, [3], 22, True, sent=(0, TILE + CORRECTION)
     ),
-    # Nobody keeps the error of the compressed mean, which lasting differences bias.
-    "send_less_streaming": _streaming(
-        40, 3, False, 0.5, finds_optimum=False, sent=(FRAGMENT, 0, 0)
+    "send_less_streaming": _flat(
+        PLAIN, 2, [2, 2], 15, finds_optimum=False, sent=(TILE,)
     ),
-    "send_less_streaming_different_data": _streaming(
-        16, 3, True, None, sent=(FRAGMENT, 0, CORRECTION)
+    "send_less_streaming_different_data": _flat(
+        HEAVY_BALL, 1, [2, 2], 15, True, sent=(TILE + CORRECTION,)
     ),
-    # It corrects no lasting differences of the data, and all leaves set its period.
-    "send_less_flat": _flat(
-        4, [3], 22, finds_optimum=False, joins_leaves=True, sent=(0, TILE)
-    ),
-    "send_less_flat_streaming": _flat(
-        2,
-        [2, 2],
-        15,
-        True,
-        finds_optimum=False,
-        joins_leaves=True,
-        sent=(TILE,),
-    ),
+    "stream_changes": _stream_changes(3, 15),
     "mll_sgd": _mll({"hub": 4, "worker": 2}, dj.topology.path(4), None, 0.7, 2, 3),
     "mll_sgd_uneven": _mll(
         *({"hub": 4, "worker": 2}, dj.topology.ring(4), UNEVEN),
@@ -1015,6 +1009,7 @@ VARIANTS = (
     "k_gt_one_peer",
     "noloco_streaming",
     "send_less_weak_correction",
+    "send_less_flat_different_data",
     "hl_sgd_uneven",
     "apam_delayed",
     "qg_dsgdm_schedule",
@@ -1039,7 +1034,9 @@ _mark(
     *("diloco", "diloco_fragments", "diloco_streaming", "noloco", "noloco_streaming"),
     replaced="amplified",
 )
-_mark("send_less_flat_streaming", replaced="mostly kept")
+_mark(
+    "send_less_streaming", "send_less_streaming_different_data", replaced="mostly kept"
+)
 # Public models start at 0, and each worker rounds its own at random.
 _mark("choco_sgd_quantize", rests=False)
 _mark(
@@ -1048,7 +1045,7 @@ _mark(
     *("choco_sgd_top_one", "choco_sgd_quantize", "choco_sgd_cta", "beer", "beer_top_k"),
     *("local_sgd", "fed_prox", "diloco_streaming", "noloco", "noloco_streaming"),
     *("detag_default", "detag_default_lazy", "detag_default_given"),
-    *("detag_local_steps", "worker_adamw"),
+    *("detag_local_steps", "worker_adamw", "for_workers"),
     takes_active=True,
 )
 _mark("slowmo", "diloco", "diloco_fragments", takes_active=True, forgets=True)
@@ -1056,12 +1053,12 @@ _mark(
     *(name for name, x in ALGORITHMS.items() if "compressor" in x.arguments),
     *(name for name, x in ALGORITHMS.items() if x.build is dj.send_less),
     *(name for name, x in ALGORITHMS.items() if x.arguments.get("fragments", 1) > 1),
-    *("demo", "powersgd"),
+    *("demo", "powersgd", "stream_changes"),
     sees_arrays=True,
 )
 _mark(
     *("send_less_streaming", "send_less_streaming_different_data"),
-    *("send_less_flat", "send_less_flat_streaming"),
+    *("send_less_flat", "send_less_flat_different_data", "stream_changes"),
     no_derivative="its levels are rounded to bfloat16, so the exchange is a staircase",
 )
 _mark("powersgd", "ringleader", needs_init_of_parts=True)

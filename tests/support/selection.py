@@ -21,7 +21,7 @@ SLOW_FOLDERS = "benchmarks", "experiments", "engine", "launch", "processes"
 CENTRAL = {
     *("detag_default", "detagm", "def_a_block", "d_grab", "apam", "mll_sgd"),
     *("send_less", "send_less_streaming", "send_less_flat"),
-    "send_less_flat_streaming",
+    *("send_less_long_period", "for_workers"),
 }
 LEFT_OUT = pytest.StashKey[tuple[int, int]]()  # so many cases, of so many
 MOST_PROCESSES = 4  # Each takes about 2 GB, and compiles much of what the others do.
