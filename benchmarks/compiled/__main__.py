@@ -72,7 +72,7 @@ def main(**defaults: str) -> None:
         "--one-program", action="store_true", help="compile without `specialize`"
     )
     parser.add_argument(
-        "--papers", action="store_true", help="the five papers and the recommended call"
+        "--papers", action="store_true", help="the five papers and streaming send_less"
     )
     parser.add_argument("--update-only", action="store_true", help="omit the gradient")
     parser.add_argument("--unroll", action="store_true", help="no loop over the layers")

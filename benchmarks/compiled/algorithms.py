@@ -99,7 +99,7 @@ def algorithms(n: int) -> dict[str, Algorithm]:
 
 
 def papers(n: int) -> dict[str, Algorithm]:
-    """Returns the five papers and the recommended call, after two baselines."""
+    """Returns the five papers and streaming `send_less`, after two baselines."""
     adamw = optax.adamw(1e-3)
     others = algorithms(n)
     hubs = n if n % 2 else n // 2
@@ -116,9 +116,7 @@ def papers(n: int) -> dict[str, Algorithm]:
             shape={"hub": hubs, "worker": n // hubs},
         ),
         "send_less": Algorithm(
-            lambda: dj.send_less(
-                adamw, ratio=90, num_steps=10_000, outer="flat", streaming=True
-            )
+            lambda: dj.send_less(adamw, ratio=90, num_steps=10_000, streaming=True)
         ),
     }
 

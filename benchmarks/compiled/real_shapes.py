@@ -73,7 +73,7 @@ def cpu_seconds() -> float:
     return time.process_time() + times.children_user + times.children_system
 
 
-def compiled(call: Call, model: Model, worker_adamw: bool = True) -> Program:
+def compiled(call: Call, model: Model, worker_adamw: bool = False) -> Program:
     """Compiles the update of a model. Its `seconds` are those of the CPU."""
     job = Job(WORKERS, model.specs, model.dtype != "float32", worker_adamw)
     inner = {"fsdp": model.devices} if model.specs else {}
@@ -114,11 +114,11 @@ def main() -> None:
     parser.add_argument("--models", nargs="+", choices=MODELS, default=[*MODELS])
     parser.add_argument("--calls", nargs="+", choices=CALLS, default=[*CALLS])
     parser.add_argument(
-        "--optax-adamw", action="store_true", help="in place of dj.worker_adamw"
+        "--worker-adamw", action="store_true", help="in place of dj.for_workers"
     )
     options = parser.parse_args()
     for name in options.models:
-        print_costs(name, options.calls, worker_adamw=not options.optax_adamw)
+        print_costs(name, options.calls, options.worker_adamw)
 
 
 def print_costs(title: str, calls: list[str], worker_adamw: bool) -> None:

@@ -1,7 +1,8 @@
 """By which factors the costs of the five papers grow with ten times the workers.
 
 A tiny model trains on eight CPU devices. To *build* includes the topology or the trace.
-Times are medians of pairs of CPU seconds; compiling is timed once. DeTAG has four
+Times are medians of pairs of CPU seconds; compiling is timed once. The calls that take
+a worker's own gradients have `dj.worker_adamw`. DeTAG has two local steps and four
 rounds. Its default number of rounds on a ring grows faster than the workers, and is in
 a row of its own.
 """
@@ -15,17 +16,24 @@ import jax
 import numpy as np
 
 import decentral_jax as dj
-from benchmarks.support.recommended import CALLS, PAPERS, Call, Job, detag
+from benchmarks.support.recommended import CALLS, PAPERS, Call, Job, Optimizer
 from benchmarks.support.timing import in_turn, stepper
 from experiments.support import command
 from experiments.support.tables import print_table
 
 DEVICES = 8
 PERIOD = 4  # steps after which all these calls repeat
+
+
+def _detag_with_four_rounds(job: Job) -> Optimizer:
+    ring = dj.topology.ring(job.workers)
+    return dj.detag(job.local_adamw(), ring, rounds=4, local_steps=2)
+
+
 MEASURED = {
-    "all-reduce": Call(lambda job: job.clipped(dj.all_reduce_sgd(job.adamw()))),
+    "all-reduce": Call(lambda job: dj.all_reduce_sgd(job.adamw())),
     **PAPERS,
-    "DeTAG": Call(functools.partial(detag, rounds=4)),
+    "DeTAG": Call(_detag_with_four_rounds),
     "D2": CALLS["D2"],
     "DeTAG, default rounds": PAPERS["DeTAG"],
 }
@@ -64,7 +72,8 @@ def factors(call: Call, workers: int, width: int, repeats: int) -> list[float]:
         times = in_turn(variants, repeats, PERIOD, time.process_time)
         return float(np.median(times["many"] / times["few"]))
 
-    jobs = {"few": Job(workers), "many": Job(10 * workers)}
+    job = Job(workers, worker_adamw=True)
+    jobs = {"few": job, "many": job._replace(workers=10 * workers)}
     building = factor({k: functools.partial(call.make, x) for k, x in jobs.items()})
     few, many = (prepared(call, job, width) for job in jobs.values())
     compiling = many.seconds_to_compile / few.seconds_to_compile

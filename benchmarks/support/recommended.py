@@ -24,14 +24,16 @@ class Job(NamedTuple):
       workers: Number of workers.
       specs: How a worker's devices split the parameters, or None for one device.
       has_masters: Whether the optimizer trains a float32 copy of the parameters.
-      worker_adamw: Whether `dj.worker_adamw` replaces `optax.adamw` where the manual
-        says so.
+      worker_adamw: Whether `dj.worker_adamw` takes the place of `dj.for_workers` around
+        `optax.adamw`, to save memory.
+      clips: Whether the optimizer clips the norm of its gradient.
     """
 
     workers: int = 8
     specs: PyTree = None
     has_masters: bool = False
-    worker_adamw: bool = True
+    worker_adamw: bool = False
+    clips: bool = True
 
     @property
     def hubs(self) -> dict[str, int]:
@@ -39,36 +41,27 @@ class Job(NamedTuple):
         return {"hub": self.workers // 2, "worker": 2}
 
     def adamw(self, **options: Any) -> Optimizer:
-        """Returns the optimizer of a model that only its own steps change."""
-        return self._with_masters(optax.adamw, **options)
+        """Returns the optimizer as the all-reduce has it."""
+        return self._optimizer(optax.adamw, **options)
 
-    def local_adamw(self, num_workers: int | None = None, **options: Any) -> Optimizer:
+    def local_adamw(self, **options: Any) -> Optimizer:
         """Returns the optimizer of a worker's own gradients."""
-        ours = functools.partial(
-            dj.worker_adamw, num_workers=num_workers or self.workers
-        )
-        make = ours if self.worker_adamw else optax.adamw
-        optimizer = self._with_masters(make, **options)
-        return dj.follow_exchanges(optimizer) if self.has_masters else optimizer
+        if self.worker_adamw:
+            return self._optimizer(dj.worker_adamw, **options)
+        return dj.for_workers(self.adamw(**options))
 
-    def _with_masters(self, make: Callable[..., Any], **options: Any) -> Optimizer:
+    def _optimizer(self, make: Callable[..., Any], **options: Any) -> Optimizer:
         schedule = optax.warmup_cosine_decay_schedule(0, 0.005, 40, STEPS)
         optimizer = make(schedule, b2=0.99, weight_decay=0.1, **options)
-        return with_master_weights(optimizer) if self.has_masters else optimizer
+        if self.has_masters:
+            optimizer = with_master_weights(optimizer)
+        if not self.clips:
+            return optimizer
+        return optax.chain(optax.clip_by_global_norm(1.0), optimizer)
 
     def split(self, algorithm: Optimizer) -> Optimizer:
         """Lets each device of a worker run an algorithm on its own part."""
         return algorithm if self.specs is None else dj.sharded(algorithm, self.specs)
-
-    def clipped(self, algorithm: Optimizer) -> Optimizer:
-        """Clips a worker's whole gradient before an algorithm."""
-        return optax.chain(optax.clip_by_global_norm(1.0), self.split(algorithm))
-
-    def around(self, make: Callable[..., Optimizer], optimizer: Optimizer) -> Optimizer:
-        """Clips inside an algorithm, or before it if the model is split."""
-        if self.specs is not None:
-            return self.clipped(make(optimizer))
-        return make(optax.chain(optax.clip_by_global_norm(1.0), optimizer))
 
 
 class Call(NamedTuple):
@@ -102,68 +95,59 @@ class Call(NamedTuple):
 
 def _pmean(job: Job) -> Optimizer:
     mean = optax.stateless(lambda grads, _: jax.lax.pmean(grads, "workers"))
-    return optax.chain(mean, optax.clip_by_global_norm(1.0), job.adamw())
+    return optax.chain(mean, job.adamw())
 
 
-def detag(job: Job, rounds: int | None = None) -> Optimizer:
-    """DeTAG with local steps on a ring."""
-    ring = dj.topology.ring(job.workers)
-    options: dict[str, Any] = {"rounds": rounds, "local_steps": 2}
-    return job.around(lambda x: dj.detag(x, ring, **options), job.local_adamw())
+def _detag(job: Job) -> Optimizer:
+    return job.split(dj.detag(job.adamw(), dj.topology.ring(job.workers)))
+
+
+def _gossip(job: Job) -> Optimizer:
+    gossip = dj.gossip(dj.topology.ring(job.workers))
+    return job.split(optax.chain(job.local_adamw(), gossip))
 
 
 def _d2(job: Job) -> Optimizer:
     ring = dj.topology.ring(job.workers).lazy(0.75)
-    return job.around(lambda x: dj.d2(x, ring), job.local_adamw())
+    return job.split(dj.d2(job.local_adamw(), ring))
 
 
 def _def_a(job: Job) -> Optimizer:
     block = dj.compression.random_block(16)
-    make = functools.partial(dj.detached_sgd, compressor=block, variant="DEF-A")
-    return job.around(make, job.local_adamw(b1=0.0))
+    return job.split(dj.detached_sgd(job.local_adamw(b1=0.0), block, variant="DEF-A"))
 
 
 def _d_grab(job: Job) -> Optimizer:
-    order = job.split(dj.d_grab(100, job.workers))
-    return optax.chain(order, optax.clip_by_global_norm(1.0), job.adamw())
+    return optax.chain(job.split(dj.d_grab(100, job.workers)), job.adamw())
 
 
 def _master(job: Job) -> Optimizer:
     n = job.workers
-    trace = dj.traces.round_robin(n, STEPS)
-
-    def make(optimizer: Optimizer) -> Optimizer:
-        ahead = dj.weight_prediction(optimizer, steps=4 * (n - 1))
-        return dj.asynchronous(ahead, trace)
-
-    return job.around(make, job.adamw(b1=0.9 ** (1 / n)))
+    ahead = dj.weight_prediction(job.adamw(b1=0.9 ** (1 / n)), steps=4 * (n - 1))
+    return job.split(dj.asynchronous(ahead, dj.traces.round_robin(n, STEPS)))
 
 
 def _mll_sgd(job: Job) -> Optimizer:
     ring = dj.topology.ring(job.hubs["hub"])
-    return job.around(lambda x: dj.mll_sgd(x, ring, tau=2, q=2), job.local_adamw())
-
-
-def _hubs(job: Job) -> Optimizer:
-    optimizer = job.local_adamw(job.hubs["hub"])
-    between = dj.send_less(
-        optimizer, ratio=60, num_steps=STEPS, outer="mean", axis_name="hub"
-    )
-    return optax.chain(dj.average_gradients(axis_name="worker"), job.clipped(between))
+    return job.split(dj.mll_sgd(job.local_adamw(), ring, tau=2, q=2))
 
 
 def _send_less(job: Job, **options: Any) -> Optimizer:
-    if options.get("outer") != "mean":  # The other rules are made for plain AdamW.
-        job = job._replace(worker_adamw=False)
-    return job.clipped(dj.send_less(job.local_adamw(), num_steps=STEPS, **options))
+    optimizer = job.local_adamw() if job.worker_adamw else job.adamw()
+    return job.split(dj.send_less(optimizer, **options))
 
 
-def _rule(**options: Any) -> Call:
-    return Call(functools.partial(_send_less, **options))
+def _hubs(job: Job) -> Optimizer:
+    between = _send_less(job, ratio=60, axis_name="hub")
+    return optax.chain(dj.average_gradients(axis_name="worker"), between)
+
+
+def _flat_rule(job: Job, **options: Any) -> Optimizer:
+    return job.split(dj.send_less(job.adamw(), ratio=90, num_steps=STEPS, **options))
 
 
 PAPERS = {
-    "DeTAG": Call(detag),
+    "DeTAG": Call(_detag),
     "DEF-A": Call(_def_a),
     "D-GraB": Call(_d_grab, microbatches=2),
     "master": Call(_master),
@@ -172,10 +156,11 @@ PAPERS = {
 CALLS = {
     BASELINE: Call(_pmean),
     **PAPERS,
+    "gossip": Call(_gossip),
     "D2": Call(_d2),
+    "send_less-30": Call(functools.partial(_send_less, ratio=30)),
+    "send_less-200": Call(functools.partial(_send_less, ratio=200)),
     "hubs": Call(_hubs, has_hubs=True),
-    "mean": _rule(ratio=30, outer="mean"),
-    "default": _rule(ratio=90),
-    "flat": _rule(ratio=90, outer="flat"),
-    "flat-streaming": _rule(ratio=90, outer="flat", streaming=True),
+    "flat-90": Call(functools.partial(_flat_rule, outer="flat")),
+    "streaming-90": Call(functools.partial(_flat_rule, streaming=True)),
 }

@@ -217,6 +217,6 @@ def test_llama_with_8_billion_parameters_fits(call, gigabytes):
 @pytest.mark.parametrize(("call", "copies"), [("D2", 6), ("DeTAG", 7)])
 def test_gossip_holds_one_gradient_and_the_messages_of_one_leaf(call, copies):
     model = real_shapes.MODELS["llama-1.2b"]
-    program = real_shapes.compiled(CALLS[call], model, worker_adamw=False)
+    program = real_shapes.compiled(CALLS[call], model)
     cells = real_shapes.cells(program, program, model)
     assert copies - 1 < float(cells["peak copies"]) < copies

@@ -111,8 +111,6 @@ def part_of(tree, device):
 def test_with_master_weights_it_equals_the_whole_model(name, monkeypatch):
     # On CPUs, JAX 0.10 aborts at its own `pmean` of bfloat16 in a split model.
     monkeypatch.setattr(jax.lax, "pmean", dj.average)
-    # Both forms clip before the algorithm.
-    monkeypatch.setattr(Job, "around", lambda job, make, x: job.clipped(make(x)))
     call, job = CALLS[name], Job(4, has_masters=True)
     split = dj.Workers(call.shape(job), inner={"fsdp": 2})
     leading = split.shape + (2,) * (call.microbatches > 1)
