@@ -122,10 +122,16 @@ def test_a_ring_has_the_properties_of_its_matrix(n, kappa):
     assert not hasattr(ring, "weights")
 
 
-@pytest.mark.parametrize("name", ["DeTAG", "D2", "MLL-SGD"])
+@pytest.mark.parametrize("name", ["gossip", "D2", "MLL-SGD"])
 def test_a_call_on_a_ring_needs_no_matrix(name):
     """That of a million workers would take 8 TB."""
     assert CALLS[name].make(Job(workers=10**6))
+
+
+@pytest.mark.parametrize("options", [{"rounds": 4}, {"local_steps": 2}], ids=str)
+def test_detag_on_a_ring_needs_no_matrix(options):
+    """Without options, it would try each of a million rounds for each worker."""
+    assert dj.detag(0.1, dj.topology.ring(10**6), **options)
 
 
 def test_d2_needs_no_eigenvalues_of_a_lazy_graph(monkeypatch):
