@@ -7,6 +7,7 @@ from decentral_jax import transforms
 from decentral_jax._collectives.axis import AxisName
 from decentral_jax._core.checks import check_int
 from decentral_jax.topology import AnyTopology, Topology, check_topology, exact_factors
+from decentral_jax.topology.core import variance_after_round
 from decentral_jax.transforms._base._guards import guarded
 from decentral_jax.transforms._base._local_optimizer import (
     Optimizer,
@@ -147,10 +148,14 @@ def dsgt(
       >>> import decentral_jax as dj
       >>> tx = dj.dsgt(0.1, dj.topology.ring(8))
     """
-    local = local_optimizer(optimizer, axis_name)
     tracking = transforms.track_gradients(
         topology, order=order, wire_dtype=wire_dtype, axis_name=axis_name
     )
+    # In the other order, a worker's newest gradient enters its tracker unmixed. With
+    # changing neighbors, the tracker is about as noisy as that gradient, too.
+    is_quieter = order == "adapt_then_combine" and isinstance(topology, Topology)
+    noise = variance_after_round(topology) if is_quieter else None
+    local = local_optimizer(optimizer, axis_name, noise=noise)
     mixing = transforms.gossip(
         topology, order=order, wire_dtype=wire_dtype, axis_name=axis_name
     )

@@ -120,6 +120,7 @@ class Master:
             state.opt_state,
             # One worker's model state counts as much as in a mean over all workers.
             share=1.0 if options.synchronous else 1 / options.num_workers,
+            num_workers=options.num_workers,
             has_loss=options.has_loss,
         )
         self._workers = workers

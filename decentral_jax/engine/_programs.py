@@ -13,6 +13,7 @@ from jax.sharding import make_single_device_sharding
 
 from decentral_jax._core.numbers import wide, with_dtypes_of
 from decentral_jax.transforms._asynchronous._delays import wanted
+from decentral_jax.transforms._base._noise import with_noise
 
 NO_MESH = jax.sharding.Mesh(np.empty((), object), ())
 # A jax.Device, which type checkers do not accept as a type.
@@ -109,6 +110,7 @@ def step_of(
     master: Model,
     opt_state: optax.OptState,
     share: float,
+    num_workers: int,
     has_loss: bool,
 ) -> Callable[[int], Callable[..., Any]]:
     """Returns a function that compiles the master's step for a number of results.
@@ -128,7 +130,8 @@ def step_of(
     def step(master, opt_state, results, extra_args):
         mean = jax.tree.map(_mean, *(result.grads for result in results))
         given = wanted(extra_args, opt_state)
-        updates, new = optimizer.update(mean, opt_state, master.params, **given)
+        with with_noise("workers", num_workers / len(results)):
+            updates, new = optimizer.update(mean, opt_state, master.params, **given)
         params = optax.apply_updates(master.params, updates)
         states = [result.state for result in results]
         state = jax.tree.map(functools.partial(_blend, share), master.state, *states)

@@ -12,6 +12,7 @@ from decentral_jax._collectives.axis import AxisName
 from decentral_jax._core import checks
 from decentral_jax._core.numbers import PyTree, undoes
 from decentral_jax.transforms._base._checked import check_exchange
+from decentral_jax.transforms._base._noise import with_noise
 
 # A schedule-free optimizer undoes moves only in its first steps.
 STEPS_BEFORE_MOVE = 16
@@ -70,14 +71,17 @@ def check_optimizer(
     if not shapes:
         raise ValueError("params must hold at least one array: pass the trained ones.")
     if exchange is None:
-        if undone := undone_leaves(optimizer, params):
+        with with_noise(axis_name, WORKERS):
+            undone = undone_leaves(optimizer, params)
+        if undone:
             raise AssertionError(
                 f"the optimizer's steps return to its own copy of {undone[0]}, and so "
                 "undo every exchange: pass dj.follow_exchanges(optimizer)."
             )
         return
     check_exchange(exchange)
-    gain = gain_of(optimizer, axis_name)
+    with with_noise(axis_name, 1):
+        gain = gain_of(optimizer, axis_name)
     delay = delay_of(exchange, max(shapes, key=math.prod), axis_name)
     if gain > HARMLESS_GAIN and gain * delay > DIVERGENCE_LIMIT:
         raise AssertionError(

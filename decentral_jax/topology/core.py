@@ -294,6 +294,18 @@ def circulant(row: np.ndarray, name: str) -> Topology:
     return topology
 
 
+def variance_after_round(topology: "Topology | TopologySchedule") -> float:
+    """Returns the variance that one round leaves of independent noise.
+
+    It is in units of that of the workers' mean, and averaged over workers and rounds.
+    """
+    if isinstance(topology, TopologySchedule):
+        return float(np.mean([variance_after_round(x) for x in topology]))
+    if (row := vars(topology).get(FIRST_ROW)) is not None:
+        return len(row) * float(row @ row)
+    return float(np.vdot(topology.matrix, topology.matrix))
+
+
 def has_eigenvalue_below(topology: Topology, bound: float) -> bool:
     """Returns whether the real part of some eigenvalue is below a bound."""
     # Those of a full matrix take cubic time, so try Gershgorin's bound first.

@@ -43,7 +43,7 @@ def by_all_gather(self, message, block):
 
 def train(layout, algorithm):
     """Returns all workers' parameters after a few steps, and the traced program."""
-    tx = algorithm.make(algorithm.optimizer(RATE), axis_name="workers")
+    tx = algorithm.make(RATE, axis_name="workers")
 
     def run(x, target):
         def step(carry, _):

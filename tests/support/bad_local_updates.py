@@ -404,6 +404,7 @@ ROWS |= {
     for name, value, expected in (
         ("num_workers", 0, "ValueError: num_workers | 0 | >= 1"),
         ("num_workers", 8.0, "TypeError: num_workers | 8.0"),
+        ("axis_name", 3, "TypeError: axis_name | 3 | string"),
         ("learning_rate", -1.0, "ValueError: learning_rate | -1.0"),
         ("weight_decay", "none", "TypeError: weight_decay | 'none'"),
         ("b1", 1.0, r"ValueError: b1 | \[0.0, 1.0\) | 1.0"),

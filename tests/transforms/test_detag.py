@@ -1,11 +1,14 @@
-"""The rounds that DeTAG chooses by itself, also for local steps, and its weights."""
+"""The rounds that each form of DeTAG chooses, what they achieve, and its weights."""
 
 import jax
 import numpy as np
 import optax
 import pytest
+from sklearn.datasets import load_digits
 
 import decentral_jax as dj
+from decentral_jax.transforms._gossip._detag_prompt import quietest_mixing
+from tests.reference import default_detag
 
 RING = dj.topology.ring
 
@@ -44,6 +47,95 @@ def test_the_default_rounds_of_a_phase_converge(topology, rounds, form):
     assert abs(path[:, -1]).max() < 1e-3
     explicit = dj.detag(0.01, topology, rounds=rounds, **form)
     np.testing.assert_array_equal(path, path_of(explicit, n, steps))
+
+
+GRAPHS = [
+    RING(1),
+    RING(8),
+    RING(32),
+    RING(8).lazy(0.05),
+    dj.topology.complete(4),
+    dj.topology.star(8),
+    dj.topology.grid(4, 4),
+    dj.topology.from_matrix([[0.01, 0.99], [0.99, 0.01]]),
+]
+
+
+@pytest.mark.parametrize("given", [(None, None), (2, None), (None, 0.3)], ids=str)
+@pytest.mark.parametrize("topology", GRAPHS, ids=str)
+def test_the_default_form_chooses_what_the_reference_does(topology, given):
+    rounds, eta = default_detag.settings(topology.matrix, *given)
+    noise = default_detag.tracker_variance(topology.matrix, rounds, eta)
+    expected = rounds, eta, min(noise, topology.num_workers)
+    assert quietest_mixing(topology, *given) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("topology", GRAPHS, ids=str)
+def test_the_default_form_converges_at_nearly_the_limit_of_one_worker(topology):
+    path = path_of(dj.detag(1.9, topology), topology.num_workers, 3000)
+    assert abs(path[:, -1]).max() < 1e-3
+
+
+TORUS = dj.topology.torus(4, 4)
+
+
+@pytest.mark.parametrize(
+    ("topology", "rounds", "limit"),
+    [(TORUS, None, 1.5), (TORUS, 1, 0.22), (TORUS.lazy(0.75), 1, 2), (RING(8), 1, 2)],
+    ids=str,
+)
+def test_the_largest_learning_rate_of_the_default_form(topology, rounds, limit):
+    """These are the limits on DeTAG's page, for the curvature 1."""
+
+    def converges(rate):
+        path = path_of(dj.detag(rate, topology, rounds=rounds), n, 3000)
+        return abs(path[:, -1]).max() < 1e-3
+
+    n = topology.num_workers
+    assert converges(0.9 * limit)
+    assert not converges(1.1 * limit)
+
+
+@pytest.mark.usefixtures("standard_promotion")
+def test_an_injected_gossip_momentum_acts_like_the_number():
+    options = {"topology": RING(8), "rounds": 2, "gossip_momentum": 0.25}
+    injected = optax.inject_hyperparams(dj.detag, static_args="rounds")
+    expected = path_of(dj.detag(0.1, **options), 8, 10)
+    found = path_of(injected(0.1, **options), 8, 10)
+    np.testing.assert_allclose(found, expected, atol=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("standard_promotion")
+@pytest.mark.parametrize("rate", [0.03, 0.3])
+def test_the_call_without_options_keeps_the_gain_of_an_all_reduce(rate):
+    """With a schedule and momentum, Algorithm 2 can end behind one worker."""
+    images, labels = load_digits(return_X_y=True)
+    data = np.float32(images / 16), np.int32(labels)
+    rng = np.random.default_rng(0)
+    start = [rng.standard_normal(s, np.float32) / 8 for s in ((64, 64), (64, 10))]
+    batches = rng.integers(len(labels), size=(8, 300, 4))
+
+    def loss(params, images, labels):
+        logits = jax.nn.relu(images @ params[0]) @ params[1]
+        return optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean()
+
+    def last_loss(tx, n=8):
+        def step(carry, batch):
+            params, state = carry
+            updates, state = tx.update(jax.grad(loss)(params, *batch), state, params)
+            return (optax.apply_updates(params, updates), state), None
+
+        def train(*batches):
+            params, _ = dj.scan(step, (start, tx.init(start)), batches)[0]
+            return loss(dj.average(params), *data)
+
+        run = jax.jit(jax.vmap(train, axis_name="workers"))
+        return float(run(*(x[batches[:n]] for x in data))[0])
+
+    sgd = optax.sgd(optax.warmup_cosine_decay_schedule(0, rate, 15, 300), 0.9)
+    one, all_reduce = last_loss(sgd, 1), last_loss(dj.all_reduce_sgd(sgd))
+    assert one - last_loss(dj.detag(sgd, RING(8))) > 0.85 * (one - all_reduce) > 0
 
 
 def test_the_default_checks_the_topology():

@@ -70,7 +70,8 @@ def test_it_has_optaxs_arguments_and_defaults(ours, theirs):
         parameters = inspect.signature(function).parameters.values()
         return [(x.name, x.kind, x.default) for x in parameters]
 
-    assert [x for x in arguments(ours) if x[0] != "num_workers"] == arguments(theirs)
+    added = "num_workers", "axis_name"
+    assert [x for x in arguments(ours) if x[0] not in added] == arguments(theirs)
 
 
 @pytest.mark.parametrize("n", [2, 8, 32])
@@ -78,26 +79,85 @@ def test_the_mean_step_is_that_of_an_all_reduce(n):
     gradients = RNG.standard_normal((n, 600, 200), np.float32) + 0.05
 
     def mean_step(tx, gradients):
-        of_worker = jax.vmap(lambda x: steps(tx, x, np.zeros(200, "float32")))
+        start = np.zeros(200, "float32")
+        of_worker = jax.vmap(lambda x: steps(tx, x, start), axis_name="workers")
         return float(of_worker(gradients)[:, 300:].mean())
 
     together = mean_step(optax.scale_by_adam(), gradients.mean(0, keepdims=True))
-    ours = mean_step(dj.scale_by_worker_adam(num_workers=n), gradients)
+    ours = mean_step(dj.scale_by_worker_adam(), gradients)
     assert ours / together == pytest.approx(1, abs=0.1)
     assert mean_step(optax.scale_by_adam(), gradients) / together < 1.1 / n**0.5
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("mu_dtype", [None, "bfloat16"])
-def test_it_holds_one_more_copy_of_the_model(dtype, mu_dtype):
+def test_it_holds_three_moments_of_float32(dtype, mu_dtype):
     params = jnp.ones(100, dtype)
+    tx = dj.worker_adamw(0.1, mu_dtype=mu_dtype, num_workers=8)
+    step, state = jax.eval_shape(tx.update, params, tx.init(params), params)
+    moments = [x.dtype for x in jax.tree.leaves(state) if x.shape]
+    assert moments == [mu_dtype or "float32", "float32", "float32"]
+    assert step.dtype == dtype
 
-    def stored(tx):
-        _, state = jax.eval_shape(tx.update, params, tx.init(params), params)
-        return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(state))
 
-    ours = stored(dj.worker_adamw(0.1, mu_dtype=mu_dtype, num_workers=8))
-    assert ours == stored(optax.adamw(0.1, mu_dtype=mu_dtype)) + params.nbytes
+@pytest.mark.parametrize(("dtype", "size"), [("bfloat16", 1.0), ("float16", 1e-3)])
+def test_half_precision_has_the_steps_of_float32(dtype, size):
+    """A moment in bfloat16 would never decay, and one in float16 would round to 0."""
+    sizes = size * np.where(np.arange(4000) < 400, 1, 0.1)[:, None]
+    gradients = sizes * np.random.default_rng(0).standard_normal((4000, 16))
+    tx = dj.scale_by_worker_adam(num_workers=8)
+
+    def late_steps(dtype):
+        found = steps(tx, gradients.astype(dtype), jnp.zeros(16, dtype))
+        return np.abs(np.float32(found[-1000:])).mean()
+
+    assert late_steps(jnp.dtype(dtype)) == pytest.approx(late_steps("float32"), 0.02)
+
+
+def on_workers(tx, n):
+    """Returns the updates of workers with different gradients, `[n, steps, 5]`."""
+    noise = np.random.default_rng(1).standard_normal((n, 30, 5), np.float32)
+    run = jax.vmap(lambda x: steps(tx, x, START), axis_name="workers")
+    return jax.jit(run)(GRADIENTS + noise)
+
+
+@pytest.mark.parametrize("options", [{}, {"num_workers": 8}], ids=str)
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        dj.all_reduce_sgd,
+        lambda x: dj.powersgd(x, rank=1),
+        lambda x: dj.detag(x, dj.topology.complete(8)),
+        lambda x: dj.local_sgd(dj.for_workers(x), period=2),
+    ],
+    ids=["all_reduce_sgd", "powersgd", "detag", "for_workers"],
+)
+def test_it_is_adamw_where_no_noise_is_left_to_allow_for(algorithm, options):
+    found = on_workers(algorithm(dj.worker_adamw(0.1, **options)), 8)
+    expected = on_workers(algorithm(optax.adamw(0.1)), 8)
+    np.testing.assert_allclose(found, expected, atol=1e-5)
+
+
+def test_the_axis_overrules_too_large_a_number():
+    def updates(**options):
+        adamw = dj.worker_adamw(0.1, **options)
+        return on_workers(dj.detag(adamw, dj.topology.ring(2), local_steps=2), 2)
+
+    np.testing.assert_array_equal(updates(num_workers=8), updates())
+    assert np.abs(updates(num_workers=1) - updates()).max() > 0.01
+
+
+@pytest.mark.parametrize("axis_name", [None, "data"])
+def test_without_a_known_axis_it_names_both_remedies(axis_name):
+    def first_step(**options):
+        tx = dj.worker_adamw(0.1, **options)
+        step = jax.vmap(lambda x: tx.update(x, tx.init(x), x)[0], axis_name=axis_name)
+        return step(jnp.ones(2))
+
+    with pytest.raises(ValueError, match=r"axis as axis_name.*pass num_workers"):
+        first_step()
+    remedy = {"axis_name": axis_name} if axis_name else {"num_workers": 2}
+    np.testing.assert_allclose(first_step(**remedy), -0.1, rtol=1e-3)
 
 
 def test_a_leaf_without_a_gradient_keeps_its_moments():
@@ -108,18 +168,22 @@ def test_a_leaf_without_a_gradient_keeps_its_moments():
     np.testing.assert_array_equal(new.smoothed[1], state.smoothed[1])
 
 
-def test_hyperparameters_can_be_injected():
-    make = optax.inject_hyperparams(dj.worker_adamw, static_args="num_workers")
-    found = steps(make(SCHEDULE, num_workers=8), GRADIENTS, START)
-    expected = steps(dj.worker_adamw(SCHEDULE, num_workers=8), GRADIENTS, START)
-    np.testing.assert_allclose(found, expected, rtol=1e-3)
+@pytest.mark.parametrize(
+    "options", [{}, {"num_workers": 2}, {"num_workers": 8}], ids=str
+)
+def test_hyperparameters_can_be_injected(options):
+    def updates(adamw):
+        return on_workers(dj.local_sgd(adamw(SCHEDULE, **options), period=2), 4)
+
+    found = updates(optax.inject_hyperparams(dj.worker_adamw))
+    np.testing.assert_allclose(found, updates(dj.worker_adamw), atol=1e-5)
 
 
 @pytest.mark.slow
 def test_other_workers_resume_with_the_moments(tmp_path):
     def start(n):
         workers = dj.Workers(n)
-        tx = dj.local_sgd(dj.worker_adamw(0.1, num_workers=n), period=2)
+        tx = dj.local_sgd(dj.worker_adamw(0.1), period=2)
         return workers, tx, workers.replicate((START, tx.init(START)))
 
     workers, tx, (params, state) = start(4)

@@ -48,6 +48,7 @@ from decentral_jax.transforms._base._local_optimizer import (
     check_base,
     with_gradients,
 )
+from decentral_jax.transforms._base._noise import told_of_noise
 from decentral_jax.transforms._base._stacks import Elementwise, on_leaves
 from decentral_jax.transforms._base._used_gradients import with_gradient_rule
 from decentral_jax.transforms._base._worker_counts import check_worker_count
@@ -286,7 +287,7 @@ def asynchronous(
             "dj.traces.from_speeds."
         )
     check_axis_name(axis_name)
-    inner = on_leaves(optimizer)
+    inner = told_of_noise(on_leaves(optimizer), axis_name, None)
     plan = _Plan(trace)
 
     def init_fn(params):

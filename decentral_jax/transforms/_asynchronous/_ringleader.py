@@ -14,6 +14,7 @@ from decentral_jax._core.checks import check_int
 from decentral_jax._core.numbers import widest
 from decentral_jax.transforms._asynchronous._delays import from_master
 from decentral_jax.transforms._base._checked import inner_optimizer
+from decentral_jax.transforms._base._noise import without_noise
 
 __all__ = ["RingleaderState", "ringleader"]
 
@@ -118,7 +119,8 @@ def ringleader(
         # Those who are already in the next round wait for the others.
         steps = (counts[row] > 0).all()
         mean = shared_like(unravel(total[row] / n), updates, model_axes(updates))
-        step, new = inner.update(mean, state.inner, params, **extra_args)
+        with without_noise():
+            step, new = inner.update(mean, state.inner, params, **extra_args)
         nothing = jax.tree.map(jnp.zeros_like, step), state.inner
         step, new = optax.tree.where(steps, (step, new), nothing)
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
 from decentral_jax._core.checks import check_axis_name, check_int
@@ -37,6 +38,23 @@ def with_noise(axis_name: AxisName, noise: float | None) -> Iterator[None]:
     by_axis = dict(_AROUND.value.by_axis) | new
     with _AROUND(_AROUND.value._replace(by_axis=tuple(by_axis.items()))):
         yield
+
+
+@contextlib.contextmanager
+def without_noise() -> Iterator[None]:
+    """Announces the mean gradient of all workers, whatever their axes are called."""
+    names = tuple(dict(_AROUND.value.by_axis))
+    with with_noise(names or "workers", 1):
+        yield
+
+
+def told_of_noise(
+    optimizer: optax.GradientTransformationExtraArgs,
+    axis_name: AxisName,
+    noise: float | None,
+) -> optax.GradientTransformationExtraArgs:
+    """Returns an optimizer whose `update` always runs inside of `with_noise`."""
+    return optimizer._replace(update=with_noise(axis_name, noise)(optimizer.update))
 
 
 @contextlib.contextmanager

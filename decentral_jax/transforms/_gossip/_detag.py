@@ -57,11 +57,13 @@ from decentral_jax.transforms._base._local_optimizer import (
     OptimizerLike,
     local_optimizer,
 )
+from decentral_jax.transforms._base._noise import told_of_noise
 from decentral_jax.transforms._base._worker_shares import weighted_gradients
 from decentral_jax.transforms._gossip._detag_local import tracking_with_local_steps
 from decentral_jax.transforms._gossip._detag_prompt import (
     prompt_tracking,
     quietest_mixing,
+    tracker_noise,
 )
 from decentral_jax.transforms._gossip._leftovers import (
     are_leftovers,
@@ -169,7 +171,8 @@ def accelerated_tracking(
         topology, gossip_momentum, when, wire_dtype, axis_name
     )
     rounds = _rounds_or_default(rounds, topology)
-    inner = inner_optimizer(optimizer)
+    noise = _noise_of_phase(topology, rounds, gossip_momentum)
+    inner = told_of_noise(inner_optimizer(optimizer), axis_name, noise)
 
     def init_fn(params):
         # New arrays for each field, because a buffer cannot be donated twice.
@@ -330,7 +333,8 @@ def detag(
       gossip_momentum: The momentum :math:`\eta` of the rounds, in [0, 1). In the other
         two forms, the default follows from the spectral gap, as in the paper's
         Algorithm 3. In ours, it is the multiple of a twentieth of that value, up to the
-        whole, that leaves the least variance.
+        whole, that leaves the least variance. With an array, as from
+        `optax.inject_hyperparams`, the rounds are those of the default.
       when: When Algorithm 2 sends; without `local_steps`, passing it selects that
         form. With "every_step", its default, each call performs one round. With
         "phase_end", the last call of a phase performs all, which needs less memory.
@@ -368,8 +372,9 @@ def detag(
         )
     elif as_published:
         rounds = _rounds_or_default(rounds, topology)
+        noise = _noise_of_phase(topology, rounds, gossip_momentum)
         tracking = accelerated_tracking(
-            local_optimizer(optimizer, axis_name, calls_per_step=rounds),
+            local_optimizer(optimizer, axis_name, calls_per_step=rounds, noise=noise),
             topology,
             rounds=rounds,
             gossip_momentum=gossip_momentum,
@@ -419,16 +424,33 @@ def _rounds_or_default(rounds: int | None, topology: Topology) -> int:
     advised = math.log(topology.num_workers) / (6 * math.sqrt(topology.spectral_gap))
     # The factors by which the rounds multiply each mode of disagreement. Momentum lets
     # those of negative eigenvalues grow at first, but in the end, all of them vanish.
-    eigenvalues = topology.eigenvalues[1:]
-    eta = momentum(topology)
-    # One round maps the factors after and before the last round to the next such pair.
-    one_round = np.zeros((len(eigenvalues), 2, 2))
-    one_round[:, 0, 0] = (1 + eta) * eigenvalues
-    one_round[:, 0, 1] = -eta
-    one_round[:, 1, 0] = 1
+    one_round = _round_of_modes(topology, momentum(topology))
     rounds = max(math.ceil(advised), 2)
     factors = np.linalg.matrix_power(one_round, rounds).sum(-1, keepdims=True)
     while (abs(factors[:, 0]) >= 1).any():
         factors = one_round @ factors
         rounds += 1
     return rounds
+
+
+def _noise_of_phase(
+    topology: Topology, rounds: int, gossip_momentum: float | jax.Array | None
+) -> float:
+    """Returns the noise of Algorithm 2's tracker. An array counts as the default."""
+    is_unknown = gossip_momentum is None or isinstance(gossip_momentum, jax.Array)
+    eta = momentum(topology) if is_unknown else float(gossip_momentum)
+    factors = np.linalg.matrix_power(_round_of_modes(topology, eta), rounds)[:, 0]
+    return min(float(tracker_noise(factors.sum(-1))), topology.num_workers)
+
+
+def _round_of_modes(topology: Topology, eta: float) -> np.ndarray:
+    """Returns a round as one 2 x 2 matrix for each mode of disagreement.
+
+    It maps the mode's factors after and before the last round to the next such pair.
+    """
+    eigenvalues = topology.eigenvalues[1:]
+    one_round = np.zeros((len(eigenvalues), 2, 2))
+    one_round[:, 0, 0] = (1 + eta) * eigenvalues
+    one_round[:, 0, 1] = -eta
+    one_round[:, 1, 0] = 1
+    return one_round

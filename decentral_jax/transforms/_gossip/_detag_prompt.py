@@ -89,10 +89,15 @@ def _noises(topology: Topology, momenta: np.ndarray) -> Iterator[np.ndarray]:
     now = before = np.ones((len(momenta), len(eigenvalues)))
     while True:
         now, before = (1 + eta) * eigenvalues * now - eta * before, now
-        # A mode follows y = factor * (y + g - the previous g).
-        variances = np.full_like(now, np.inf)
-        np.divide(2 * now**2, 1 + now, out=variances, where=abs(now) < 1)
-        yield 1 + variances.sum(1)
+        yield tracker_noise(now)
+
+
+def tracker_noise(factors: np.ndarray) -> np.ndarray:
+    """Returns a tracker's noise, from the factors of its modes along the last axis."""
+    # A mode follows y = factor * (y + g - the previous g).
+    variances = np.full_like(factors, np.inf)
+    np.divide(2 * factors**2, 1 + factors, out=variances, where=abs(factors) < 1)
+    return 1 + variances.sum(-1)
 
 
 def prompt_tracking(

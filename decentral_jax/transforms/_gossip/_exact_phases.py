@@ -17,6 +17,7 @@ from decentral_jax._core.numbers import (
 )
 from decentral_jax.topology import Topology, check_topology, exact_factors, from_graph
 from decentral_jax.transforms._base._checked import checked, inner_optimizer
+from decentral_jax.transforms._base._noise import told_of_noise
 
 __all__ = ["ExactPhasesState", "exact_phases"]
 
@@ -76,7 +77,7 @@ def exact_phases(
     factors = exact_factors(topology)
     rounds = len(factors) if rounds is None else check_int("rounds", rounds, 1)
     phase = rounds + len(factors)
-    inner = inner_optimizer(optimizer)
+    inner = told_of_noise(inner_optimizer(optimizer), axis_name, 1)
     # Metropolis weights on the same edges, for parameters in half precision: neighbors
     # of degrees a and b give each other 1 / (1 + max(a, b)). The mixing matrix of
     # `topology` might change the mean of the models.

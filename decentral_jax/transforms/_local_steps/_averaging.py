@@ -32,12 +32,14 @@ from decentral_jax._rules.outer_step import displacement, outer_step
 from decentral_jax.evaluation import evaluated
 from decentral_jax.mixing import average, mix
 from decentral_jax.topology import AnyTopology, check_topology
+from decentral_jax.topology.core import variance_after_round
 from decentral_jax.transforms._base._batch_weights import (
     no_batch_weights,
     record_batch,
     weight_of_change,
 )
 from decentral_jax.transforms._base._checked import check_exchange, checked, states_in
+from decentral_jax.transforms._base._noise import told_of_noise
 from decentral_jax.transforms._base._stacks import Elementwise, Stacks, on_leaves
 from decentral_jax.transforms._base._worker_shares import (
     times_share,
@@ -356,7 +358,8 @@ def _exchange(
     one, the workers' parameters. `number` counts the exchanges so far. With a topology,
     `weight` is a boolean, which says whether the worker is active.
     """
-    outer = on_leaves(outer)
+    noise = 1 if topology is None else variance_after_round(topology)
+    outer = told_of_noise(on_leaves(outer), axis_name, noise)
     if exchange is not None:
         outer = optax.chain(on_leaves(exchange), outer)
 

@@ -162,7 +162,9 @@ def worker_adamw(
 
     It has the effect of `dj.for_workers` around `optax.adamw`, and stores two fewer
     copies of the model. `dj.send_less` takes it without a wrapper. After an all-reduce
-    inside an algorithm, such as `dj.all_reduce_sgd`, it is `optax.adamw`.
+    inside an algorithm, such as `dj.all_reduce_sgd`, it is `optax.adamw`. It cannot see
+    what precedes it in an `optax.chain`: after `dj.d_grab` or another mean of all
+    workers there, take `optax.adamw`.
 
     The arguments and their defaults are those of `optax.adamw`. In place of
     `optax.adam`, pass `weight_decay=0`. `dj.scale_by_worker_adam` has the equations.
