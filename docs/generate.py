@@ -130,7 +130,7 @@ def gossip() -> str:
         algorithm(dj.sgp, ring),
         algorithm(dj.d2, ring),
         algorithm(dj.dsgt, ring),
-        algorithm(dj.detag, ring, rounds=4),
+        algorithm(dj.detag, ring),
         algorithm(dj.defacto, ring),
         algorithm(dj.choco_sgd, ring, sign, consensus_rate=0.2),
         algorithm(dj.beer, ring, sign, consensus_rate=0.2),
