@@ -284,8 +284,8 @@ def detag(
 ) -> Optimizer:
     r"""DeTAG: gossip with several rounds per step, for poorly connected graphs.
 
-    Each worker steps along its estimate :math:`y` of the mean gradient of all workers,
-    so any optimizer works with the settings of your all-reduce, also if the workers'
+    Each worker steps along its estimate :math:`y` of the mean gradient of all workers.
+    So any optimizer works with the settings of your all-reduce, also if the workers'
     data differ. :math:`\mathrm{AG}_R` is :math:`R` rounds of `dj.accelerated_mix`, and
     :math:`W` one round of `dj.mix`. With a correction :math:`c` that starts at 0, each
     call computes
