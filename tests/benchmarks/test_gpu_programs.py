@@ -86,7 +86,8 @@ def whole_step(algorithm, params, batch, loss=loss):
 def one_of_each_constructor():
     names = {}
     for name, algorithm in ALGORITHMS.items():
-        names.setdefault((algorithm.build, algorithm.arguments.get("streaming")), name)
+        form = map(algorithm.arguments.get, ("streaming", "as_published"))
+        names.setdefault((algorithm.build, *form), name)
     return list(names.values())
 
 

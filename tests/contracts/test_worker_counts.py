@@ -60,9 +60,9 @@ def test_all_such_arguments_are_tested():
         if inspect.isfunction(function := getattr(module, name))
         and {"num_workers", "num_hubs"} & inspect.signature(function).parameters.keys()
     }
-    # Theirs may also count hubs, and they know no axis to compare it with.
-    without_axis = {"scale_by_worker_adam", "worker_adamw"}
-    assert functions - without_axis == {name.split()[0] for name in RUNS}
+    # Theirs is only an upper limit; see test_noise_left.py.
+    limited = {"for_workers", "scale_by_worker_adam", "worker_adamw"}
+    assert functions - limited == {name.split()[0] for name in RUNS}
 
 
 @pytest.mark.slow
