@@ -55,7 +55,7 @@ def train(number: int, address: str, logs: Path) -> None:
     data: Any = grain.MapDataset.range(EXAMPLES)
     first = np.zeros((256, 64), "float32")
     with (
-        dj.sites.Site(first, address, num_steps=1000) as site,
+        dj.sites.Site(first, address, num_steps=1000, outer="adaptive") as site,
         (logs / site.name).open("w", 1) as log,
     ):
         params, rng = site.params, np.random.default_rng(site.seed)

@@ -72,7 +72,8 @@ def train(
     _fragments.UNMERGED_BYTES = 0  # so that sites merge, as those of a large model do
     first = np.random.default_rng().normal(size=2000).astype("float32")
     pace: Any = {"period": period} if period else {"bytes_per_hour": BYTES_PER_HOUR}
-    with dj.sites.Site(first, address, grace=GRACE, poll=0.3, **pace) as site:
+    options: Any = {"outer": "adaptive", "grace": GRACE, "poll": 0.3}
+    with dj.sites.Site(first, address, **options, **pace) as site:
         params = site.params
         rng = np.random.default_rng(site.seed)
         while site.step < counters[0]:

@@ -132,7 +132,7 @@ def at_sites(
         state, rng = states[number], np.random.default_rng([seed, number])
         if number:
             (is_late if number == SITES - 1 else has_begun).wait(600)
-        options = {"num_steps": STEPS, "untrained": untrained}
+        options = {"num_steps": STEPS, "untrained": untrained, "outer": "adaptive"}
         with dj.sites.trainers.Guest(folder, **options) as guest:
             while state.step < STEPS:
                 end = time.monotonic() + STEP_SECONDS

@@ -53,7 +53,9 @@ def main() -> None:
             sites = []
             for dj in libraries:
                 folder = stack.enter_context(tempfile.TemporaryDirectory())
-                sites.append(dj.sites.Site(models[0], folder, **options))
+                sites.append(
+                    dj.sites.Site(models[0], folder, outer="adaptive", **options)
+                )
                 stack.callback(sites[-1].leave, models[-1])
             time.sleep(10)  # for the sites to compile their exchange
             pairs = [[milliseconds(x, models) for x in sites] for _ in range(1 + PAIRS)]

@@ -38,7 +38,7 @@ def make_run(folder: Path) -> None:
 
     def train(seed: int) -> None:
         rng = np.random.default_rng(seed)
-        options = {"quorum": SITES, "overlap": False, "poll": 0.05}
+        options = {"quorum": SITES, "overlap": False, "poll": 0.05, "outer": "adaptive"}
         with dj.sites.Site(MODEL, folder, **options) as site:
             params = site.params
             while site.round < ROUNDS:

@@ -75,7 +75,10 @@ def train(options: argparse.Namespace) -> None:
     seconds = options.step_seconds * (SLOWDOWN if options.site == SLOW else 1)
     with (
         dj.sites.Site(
-            params, f"s3://runs/{options.way}", num_steps=options.steps
+            params,
+            f"s3://runs/{options.way}",
+            num_steps=options.steps,
+            outer="adaptive",
         ) as site,
         (options.folder / options.way / f"{os.getpid()}.log").open("w", 1) as log,
     ):

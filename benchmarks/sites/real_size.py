@@ -1,10 +1,10 @@
 """Sites with a real model's size on slow links: seconds, CPU, memory, and requests.
 
-`python -m benchmarks.sites.real_size` runs four sites with DistilGPT-2's shapes and
-default settings, in network namespaces. Two are behind a home router, and two behind a
-cloud's. Each has 50 Mbit/s in both directions, and SeaweedFS, with TLS, is 60 ms away.
+`python -m benchmarks.sites.real_size` runs four sites with DistilGPT-2's shapes in
+network namespaces. Two are behind a home router, and two behind a cloud's.
+Each has 50 Mbit/s in both directions, and SeaweedFS, with TLS, is 60 ms away.
 A step sleeps in place of an accelerator. The sites stream by each outer rule, and then
-exchange with a period. `--beside CHECKOUT` adds the default of another version of the
+exchange with a period. `--beside CHECKOUT` adds "adaptive" from another version of the
 library. Without `--num-steps`, the sites do not know when exchanges stop paying.
 
 Memory is a site's peak beyond that before `Site`, including the parameters that `sync`
@@ -34,7 +34,7 @@ from experiments.support import command
 from experiments.support.tables import print_table
 
 SITES = 4
-KINDS = "default", "flat", "period"
+KINDS = "adaptive", "flat", "period"
 # The model moves only once in so many steps, to leave the cores to the exchanges.
 MOVING_STEPS = 25
 PARAMETERS = sum(int(np.prod(shape)) for shape in SHAPES)
@@ -168,7 +168,9 @@ def compare(options: Any) -> None:
         if options.beside:
             package = options.beside.resolve(strict=True) / "decentral_jax"
             Path(other, "decentral_jax").symlink_to(package.resolve(strict=True))
-            columns[options.beside.name] = results("default", other + os.pathsep + root)
+            columns[options.beside.name] = results(
+                "adaptive", other + os.pathsep + root
+            )
         columns |= {kind: results(kind, root) for kind in options.kinds}
     print_table(
         f"{SITES} sites with DistilGPT-2's shapes",
@@ -185,6 +187,7 @@ def compare(options: Any) -> None:
         compute=options.step_seconds,
         latency=options.round_trip / 1000,
         num_steps=options.num_steps,
+        outer="adaptive",
     )
     print(f"\nThe plan:\n{plan}")
 
@@ -207,8 +210,9 @@ def main() -> None:
         # The first exchange compiles. In the middle of a period, none is under way.
         start = options.period + options.period // 2
         steps = range(start, start + options.rounds * options.period)
-        own = {"flat": {"outer": "flat"}, "period": {"period": options.period}}
-        settings = {"num_steps": options.num_steps, **own.get(options.site, {})}
+        has_period = options.site == "period"
+        own = {"period": options.period} if has_period else {"outer": options.site}
+        settings = {"num_steps": options.num_steps, **own}
         print(json.dumps(train(steps, settings, options.step_seconds)))
     else:
         compare(options)

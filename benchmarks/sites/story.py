@@ -101,7 +101,7 @@ def train(address: str, num_steps: int, mishap: str | None) -> dict:
     network.evaluate(network.first, VALIDATION)
     # The run is shorter than the start of a process, so it must wait for all sites.
     options = {"num_steps": num_steps, "untrained": (False, True), "quorum": 3}
-    with dj.sites.Site(network.first, address, **options) as site:
+    with dj.sites.Site(network.first, address, outer="adaptive", **options) as site:
         model, rng = site.params, np.random.default_rng(site.seed)
         evaluated_at, resets, losses = site.step, 0, []
         round_began: dict[int, int] = {}  # at which step

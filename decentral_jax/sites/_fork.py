@@ -51,7 +51,7 @@ def fork(
       step: Where `Site.step` starts in the new run. The default is the model's step.
       num_steps: As in `Site`. If you leave it out, that of `source` holds.
       period: Likewise. None lets the sites of the new run pace themselves.
-      outer: Likewise.
+      outer: Likewise. With a `period`, "adaptive" replaces the flat rule.
       must_match: Likewise.
       params: A model with which to begin in place of the source's, such as that one
         with a larger vocabulary. It may have other leaves and shapes; those that are
@@ -76,7 +76,7 @@ def fork(
       ...         _ = site.finish(site.sync(site.params + 1.0))
       ...     _ = dj.sites.fork(old, new, num_steps=100)
       ...     with dj.sites.Site(jnp.zeros(2), new, num_steps=100) as site:
-      ...         print(site.step, site.params)
+      ...         print(site.step, site.params.round())
       1 [1. 1.]
     """
     at = checked_at(at)
@@ -100,6 +100,8 @@ def fork(
     with contextlib.closing(Reader(source)) as old:
         absent: Settings = {"untrained": None, "must_match": None}
         chosen = absent | old.settings | changes
+        if outer is ...:
+            chosen["outer"] = _settings.default_outer(chosen["period"], old.settings)
         if leaves is not None:
             chosen |= _likes(leaves, chosen["untrained"] or {})
         names = "leaves", "untrained", "period", "num_steps", "outer", "must_match"

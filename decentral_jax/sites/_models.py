@@ -49,7 +49,7 @@ def load(
       ...     with dj.sites.Site(jnp.zeros(2), folder) as site:
       ...         site.keep("start", site.params)
       ...         _ = site.finish(site.sync(site.params + 1.0))
-      ...     print(dj.sites.load(folder, like=jnp.zeros(2)))
+      ...     print(dj.sites.load(folder, like=jnp.zeros(2)).round())
       ...     print(dj.sites.load(folder, like=jnp.zeros(2), at="start"))
       [1. 1.]
       [0. 0.]
@@ -81,7 +81,7 @@ def follow(
       ...     with dj.sites.Site(jnp.zeros(2), folder, num_steps=1) as site:
       ...         _ = site.finish(site.sync(site.params + 1.0))
       ...     for step, params in dj.sites.follow(folder, like=jnp.zeros(2)):
-      ...         print(step, params)
+      ...         print(step, params.round())
       1 [1. 1.]
     """
     return _follow(store, like, check_int("every", every, minimum=1))

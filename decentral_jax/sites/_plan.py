@@ -16,7 +16,7 @@ from decentral_jax.sites._protocol._link import request_bytes
 from decentral_jax.sites._protocol._pace import MOST_STALL, paying_period
 from decentral_jax.sites._protocol._streaming_member import SNAPSHOT_PERIODS
 from decentral_jax.sites._runtime._tree import describe
-from decentral_jax.sites._settings import DEFAULT_OUTER, Outer, Settings, new_settings
+from decentral_jax.sites._settings import Outer, Settings, default_outer, new_settings
 
 # Seconds per billion parameters for which an exchange of the whole model keeps one core
 # busy. From `benchmarks.sites.real_size`, on two slow cores.
@@ -186,7 +186,7 @@ def plan(
     num_steps: int | None = None,
     latency: float = 0.06,
     bytes_per_hour: float | None = None,
-    outer: Outer = DEFAULT_OUTER,
+    outer: Outer | None = None,
     price_per_gb: float = 0.09,
     price_per_million_writes: float = 5.0,
     price_per_million_reads: float = 0.4,
@@ -207,7 +207,7 @@ def plan(
       latency: Seconds that the store needs to answer a small request.
       bytes_per_hour: As in `Site`.
       outer: As in `Site`. It affects the bytes and the CPU time; the worth is always
-        that of the default.
+        that which we measured with "adaptive".
       price_per_gb: For downloads. The default prices are about Amazon S3's, in dollars.
       price_per_million_writes: Also for listings.
       price_per_million_reads: For all other requests.
@@ -223,7 +223,7 @@ def plan(
       >>> params = jax.ShapeDtypeStruct((82_000_000,), "float32")
       >>> plan = dj.sites.plan(params, sites=4, bandwidth=6.25e6, compute=0.5)
       >>> plan.period, plan.delay
-      (46, 7)
+      (50, 8)
     """
     sites = check_int("sites", sites, minimum=1)
     if period is not None:
@@ -239,6 +239,8 @@ def plan(
             "pass 6.25e6."
         )
     cap = checked_cap(bytes_per_hour, period)
+    if outer is None:
+        outer = default_outer(period, {})
     check_choice("outer", outer, get_args(Outer))
     given = price_per_gb, price_per_million_writes, price_per_million_reads
     prices = _bill.Prices(

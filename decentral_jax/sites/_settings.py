@@ -24,10 +24,20 @@ Outer = Literal["adaptive", "average", "flat"]
 Settings = dict[str, Any]
 AnyModel = CommonModel | StreamedModel
 
-DEFAULT_OUTER: Outer = "adaptive"  # of a new run
+DEFAULT_OUTER: Outer = "flat"  # of a new run
+DEFAULT_WITH_PERIOD: Outer = "adaptive"  # The flat rule needs fragments.
 DTYPES = "float32", "bfloat16", "float16"  # of trained leaves
 LARGEST_SIZE = 2**26  # of the numbers in `Sizes`
 MOST_ITERATIONS = 100  # of the flat rule
+
+
+def default_outer(period: int | None, earlier: Settings) -> Outer:
+    """Returns the rule if the user names none: that of an earlier run, if it fits.
+
+    `earlier` is the manifest of the run to join or to fork, or empty.
+    """
+    outer = earlier.get("outer", DEFAULT_OUTER)
+    return DEFAULT_WITH_PERIOD if outer == "flat" and period is not None else outer
 
 
 def new_settings(

@@ -58,8 +58,11 @@ class Site:
 
     Each of these jobs is a *site*. While it trains, it uploads how far its steps have
     moved the model, at about two bits per parameter. The average of these *changes*
-    updates the *common model*, by the rule of `dj.stream_changes`. Sites may start,
-    leave, and crash at any time, because the state of their *run* is in the store.
+    updates the *common model*, by default with the rule of `dj.flat_exchange`. Sites
+    may start, leave, and crash at any time, because their *run* is in the store.
+
+    Train with the optimizer that you have tuned on *one* machine, and divide its weight
+    decay by the number of sites.
 
     Start your loop from `params`, call `sync` after each step, and end with `finish`.
     If the parameters span several processes, each must create a `Site` and make the
@@ -90,12 +93,12 @@ class Site:
       bytes_per_hour: A cap on the bytes of arrays that this site uploads and downloads,
         for which all sites exchange less often. It must be at least 1e6, and needs a
         run without a `period`.
-      outer: How the average of the changes updates the common model. "adaptive" adds a
-        momentum term, and "average" does not. With a `period` and SGD, pass "average".
-        "flat" is the rule of `dj.flat_exchange`, for long runs without a `period`. For
-        it, pass the optimizer that you have tuned on *one* machine, with its weight
-        decay divided by the number of sites. If you leave it out, the site
-        follows its run, and begins a new one with "adaptive".
+      outer: How the average of the changes updates the common model. If you leave it
+        out, the site follows its run. It begins a new one with "flat", the rule of
+        `dj.flat_exchange`, or with "adaptive" if it has a `period`. "adaptive" is the
+        rule of `dj.stream_changes`, or of `dj.adaptive_momentum` with a `period`; pass
+        it for a short fine-tuning. "average" has no momentum; pass it with a `period`
+        and SGD.
       overlap: Whether to keep training during an exchange. With False, `sync` waits for
         each exchange to end.
       quorum: Number of sites that must upload a change before a round can end. If too
@@ -130,7 +133,7 @@ class Site:
       ...         params = site.params
       ...         while site.step < 10:
       ...             params = site.sync(params + 1.0)
-      ...         site.finish(params)
+      ...         site.finish(params).round()
       Array([10., 10.], dtype=float32)
     """
 
@@ -204,7 +207,7 @@ class Site:
             self._watch = Watch(self._tree)
 
         def settings_for(stored: _settings.Settings) -> _settings.Settings:
-            rule = outer or stored.get("outer", _settings.DEFAULT_OUTER)
+            rule = outer or _settings.default_outer(period, stored)
             request_bytes = None
             if not stored:
                 check_first_step(step, 0, num_steps, None)
@@ -227,7 +230,7 @@ class Site:
                     raise
                 self._hosts.tell(lambda: self._background.check_again())
                 stored = self._read_manifest()
-                if not stored or stored["outer"] == _settings.DEFAULT_OUTER:
+                if not stored or stored["outer"] == _settings.default_outer(period, {}):
                     raise
                 self._join(settings_for(stored), params, overlap)
             self._greet(params, step)

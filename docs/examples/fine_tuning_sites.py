@@ -57,8 +57,13 @@ def train(model: nnx.Module, windows: np.ndarray, options: argparse.Namespace) -
         return optax.apply_updates(params, updates), opt_state, loss
 
     base = {"frozen weights": frozen} if options.lora else None
+    # The default rule, "flat", is for longer runs.
     site = dj.sites.Site(
-        params, options.store, num_steps=options.steps, must_match=base
+        params,
+        options.store,
+        num_steps=options.steps,
+        must_match=base,
+        outer="adaptive",
     )
     with site:
         print(f"site {site.name} starts at step {site.step}")

@@ -20,7 +20,9 @@ def test_a_closed_output_gives_no_message(
     command, unbuffered, tmp_path, repository_on_path
 ):
     if "sites" in command:
-        with dj.sites.Site(np.zeros(4, "f4"), tmp_path / "run", poll=0.01) as site:
+        with dj.sites.Site(
+            np.zeros(4, "f4"), tmp_path / "run", poll=0.01, outer="average"
+        ) as site:
             site.finish(site.sync(site.params + 1))
     reader, writer = os.pipe()
     os.close(reader)

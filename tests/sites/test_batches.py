@@ -269,7 +269,8 @@ dj.initialize()
 split = NamedSharding(jax.sharding.Mesh(np.array(jax.devices()), ("x",)), P("x"))
 step, read = jax.jit(lambda params, batch: params + batch.sum()), []
 first = jax.device_put(np.zeros((8, 32), "f"), split)
-with dj.sites.Site(first, sys.argv[1], num_steps=5, poll=0.05) as site:
+options = {"num_steps": 5, "poll": 0.05, "outer": "adaptive"}
+with dj.sites.Site(first, sys.argv[1], **options) as site:
     params = site.params
     for batch in site.batches(np.arange(32, dtype="f"), 4, epochs=1):
         params = site.sync(step(params, jax.device_put(batch, split)))

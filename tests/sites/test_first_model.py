@@ -1,5 +1,7 @@
 """With which model and which rule a run begins, and what a later site follows."""
 
+import functools
+
 import jax.numpy as jnp
 import numpy as np
 import pytest
@@ -43,14 +45,16 @@ def test_a_model_that_is_not_finite_enters_no_store(period, wrong, dtype, tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("period", "outer"), [(None, "average"), (2, "average"), (None, "flat")]
+    ("period", "outer"),
+    [(None, "average"), (2, "average"), (None, "flat"), (None, "adaptive")],
 )
 def test_a_site_without_outer_follows_its_run(period, outer, tmp_path):
     Site(ZEROS + 1, tmp_path, period=period, outer=outer).close()
     with dj.sites.Site(ZEROS, tmp_path, period=period) as site:
         assert (site._settings["outer"], value(site.params)) == (outer, 1)
+    other = "average" if outer == "adaptive" else "adaptive"
     with pytest.raises(ValueError, match=f"the run has outer = '{outer}'"):
-        Site(ZEROS, tmp_path, period=period, outer="adaptive")
+        Site(ZEROS, tmp_path, period=period, outer=other)
 
 
 def test_sites_under_srun_stay_jobs_of_their_own(tmp_path, monkeypatch):
@@ -59,9 +63,33 @@ def test_sites_under_srun_stay_jobs_of_their_own(tmp_path, monkeypatch):
     assert _agreement._is_independent
 
 
-def test_a_new_run_is_adaptive(tmp_path):
+@pytest.mark.quick
+@pytest.mark.parametrize(("period", "outer"), [(None, "flat"), (2, "adaptive")])
+def test_a_new_run_has_the_flat_rule_where_that_works(period, outer, tmp_path):
+    dj.sites.Site(ZEROS, tmp_path, period=period).close()
+    assert manifest_of(tmp_path)["outer"] == outer
+    options = {"sites": 4, "bandwidth": 1e6, "compute": 1.0, "period": period}
+    plan = functools.partial(dj.sites.plan, ZEROS, **options)
+    assert plan() == plan(outer=outer)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("outer", "period", "forked"),
+    [("flat", None, "flat"), ("flat", 2, "adaptive"), ("adaptive", None, "adaptive")],
+)
+def test_a_fork_keeps_its_rule_where_that_works(outer, period, forked, tmp_path):
+    old, new = tmp_path / "old", tmp_path / "new"
+    Site(ZEROS, old, outer=outer).close()
+    for _ in range(2):  # Repeating the call changes nothing.
+        dj.sites.fork(old, new, period=period)
+    assert manifest_of(new)["outer"] == forked
+
+
+def test_a_period_in_a_run_with_the_flat_rule_is_refused_as_such(tmp_path):
     dj.sites.Site(ZEROS, tmp_path).close()
-    assert manifest_of(tmp_path)["outer"] == "adaptive"
+    with pytest.raises(ValueError, match="the run has period = None"):
+        dj.sites.Site(ZEROS, tmp_path, period=2)
 
 
 @PERIODS

@@ -26,8 +26,6 @@ def error_of_replay(folder):
 
 
 def test_tuning_send_less_does_not_change_a_stored_run(tmp_path, monkeypatch):
-    monkeypatch.setattr(_send_less, "HORIZON_STEPS", 60)
-    monkeypatch.setattr(_send_less, "HORIZON_EXCHANGES", 100)
     monkeypatch.setattr(_send_less, "CODEC", dj.compression.block_quantize(1))
     assert error_of_replay(tmp_path) < 1e-6
 

@@ -55,7 +55,9 @@ def test_the_plan_counts_what_the_simulated_protocol_does(model):
     shapes, seconds, _ = model
     params = [jax.ShapeDtypeStruct(x, "float32") for x in shapes]
     world = timed.TimedWorld(8, *model).run()
-    found = dj.sites.plan(params, sites=8, bandwidth=timed.BANDWIDTH, compute=seconds)
+    found = dj.sites.plan(
+        params, sites=8, bandwidth=timed.BANDWIDTH, compute=seconds, outer="adaptive"
+    )
     assert found.requests / world.fragments == pytest.approx(
         world.costs(8).requests, rel=0.25
     )

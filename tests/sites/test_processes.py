@@ -169,7 +169,8 @@ step = jax.jit(lambda xs: [2 * x for x in xs], donate_argnums=0)
 def slow(x):
     return jax.lax.fori_loop(0, 20, lambda _, y: jnp.tanh(y @ y), x).mean()
 
-with dj.sites.Site([*map(place, shardings)], sys.argv[1], poll=0.05) as site:
+options = {"poll": 0.05, "outer": "adaptive"}
+with dj.sites.Site([*map(place, shardings)], sys.argv[1], **options) as site:
     params = site.params
     for _ in range(8):
         params = site.sync(step(params))
@@ -178,7 +179,8 @@ with dj.sites.Site([*map(place, shardings)], sys.argv[1], poll=0.05) as site:
 whole = jax.jit(lambda x: x, out_shardings=shardings[2])(params)
 error = float(np.abs(np.array(whole) / 256 - first).max())
 
-with dj.sites.Site(params, sys.argv[1] + "-waits", quorum=2, grace=0.0) as site:
+options = {"quorum": 2, "grace": 0.0, "outer": "adaptive"}
+with dj.sites.Site(params, sys.argv[1] + "-waits", **options) as site:
     params, waits = site.sync(site.params), 0
     for _ in range(10):
         loss = slow(jnp.ones((512, 512)))
@@ -220,7 +222,7 @@ def step(model, state):
     return (model[0] + updates, model[1] + 1), state
 
 options = {"untrained": (False, True), "must_match": {"base": model[0]}, "poll": 0.05}
-with dj.sites.Site(model, sys.argv[1], step=2, **options) as site:
+with dj.sites.Site(model, sys.argv[1], step=2, outer="adaptive", **options) as site:
     model, state = step(site.params, site.align(state))
     site.keep("best", model, loss=model[0].sum())
     site.leave(site.sync(model))

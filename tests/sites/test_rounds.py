@@ -1,6 +1,7 @@
 """What a round costs, and what one site can impose on the others."""
 
 import contextlib
+import functools
 import logging
 import math
 import os
@@ -24,6 +25,8 @@ from tests.support.sites.streaming import StreamingWorld
 from tests.support.sites.threads import wait_for
 
 ZEROS = np.zeros((8, 32), "float32")
+# The flat rule would compile for longer.
+AdaptiveSite = functools.partial(dj.sites.Site, outer="adaptive")
 
 
 def ask(driver, request, patience=5.0):
@@ -227,10 +230,10 @@ def test_a_site_never_writes_into_another_run(kind, period, tmp_path, monkeypatc
         stores = [obstore.store.LocalStore(tmp_path / x, mkdir=True) for x in "ab"]
     else:
         stores = [obstore.store.MemoryStore() for _ in range(2)]
-    dj.sites.Site(ZEROS, stores[1], period=period).close()
+    AdaptiveSite(ZEROS, stores[1], period=period).close()
 
     def train():
-        with dj.sites.Site(ZEROS, stores[0], period=period, poll=0.01) as site:
+        with AdaptiveSite(ZEROS, stores[0], period=period, poll=0.01) as site:
             for key in files.MANIFEST_COPY, files.MANIFEST:
                 obstore.put(stores[0], key, obstore.get(stores[1], key).bytes())
             site.finish(site.sync(site.params + 1))
@@ -244,7 +247,7 @@ def test_a_site_never_writes_into_another_run(kind, period, tmp_path, monkeypatc
 def test_a_site_stops_in_an_emptied_bucket_but_not_without_old_files(monkeypatch):
     monkeypatch.setattr(_identity, "BUCKET_SECONDS", 0.0)
     store = obstore.store.MemoryStore()
-    with dj.sites.Site(ZEROS, store, poll=0.01) as site:
+    with AdaptiveSite(ZEROS, store, poll=0.01) as site:
         params = site.finish(site.sync(site.params + 1))
         obstore.delete(
             store, [files.MANIFEST, files.MANIFEST_COPY, files.record_key(0)]
@@ -258,7 +261,7 @@ def test_a_site_stops_in_an_emptied_bucket_but_not_without_old_files(monkeypatch
 
 
 def test_the_status_has_numbers_for_any_logger(tmp_path):
-    with dj.sites.Site(ZEROS, tmp_path, poll=0.01) as site:
+    with AdaptiveSite(ZEROS, tmp_path, poll=0.01) as site:
         site.finish(site.sync(site.params + 1))
         status = site.status
     assert all(isinstance(x, int | float) for x in status.values())
@@ -273,7 +276,7 @@ def test_the_status_has_numbers_for_any_logger(tmp_path):
 def test_the_cap_counts_untrained_leaves(tmp_path):
     state = ZEROS, np.zeros(10**5, "float32")
     options = {"untrained": (False, True), "bytes_per_hour": 1e6}
-    with dj.sites.Site(state, tmp_path, **options) as site:
+    with AdaptiveSite(state, tmp_path, **options) as site:
         site.finish(site.sync(tuple(x + 1 for x in site.params)))
         # One of the two rounds of an exchange has them.
         assert site.status[f"sets_pace/{site.name}"] > 3600 * state[1].nbytes / 2 / 1e6
@@ -284,9 +287,9 @@ def test_the_cap_counts_untrained_leaves(tmp_path):
 def test_a_site_is_told_if_a_jump_takes_it_past_the_end(
     first_step, is_told, tmp_path, caplog
 ):
-    with dj.sites.Site(ZEROS, tmp_path, num_steps=6, step=4, poll=0.01) as site:
+    with AdaptiveSite(ZEROS, tmp_path, num_steps=6, step=4, poll=0.01) as site:
         site.finish(site.sync(site.params + 1))
-    with dj.sites.Site(ZEROS, tmp_path, num_steps=6, step=first_step) as site:
+    with AdaptiveSite(ZEROS, tmp_path, num_steps=6, step=first_step) as site:
         site.leave(site.sync(site.sync(site.params + 1)))
     assert ("trains beyond num_steps" in caplog.text) == is_told
 
@@ -304,9 +307,9 @@ def test_a_trouble_is_present_until_cleared_and_warned_of_ever_more_rarely(caplo
 
 @pytest.mark.slow
 def test_a_change_that_was_sent_ahead_does_not_stand_for_later_steps(tmp_path):
-    with dj.sites.Site(ZEROS, tmp_path, poll=0.01) as site:
+    with AdaptiveSite(ZEROS, tmp_path, poll=0.01) as site:
         params = site.params
-        with dj.sites.Site(ZEROS, tmp_path, poll=0.01, step=4) as other:
+        with AdaptiveSite(ZEROS, tmp_path, poll=0.01, step=4) as other:
             other.sync(other.params)
             wait_for(lambda: any(x.round for x in [*site._background._results]))
         params = site.sync(params)  # as a newcomer, for the rounds 1 and 2
@@ -321,7 +324,7 @@ def test_signs_of_life_do_not_pile_up(tmp_path, monkeypatch):
     for k in range(9):
         (heard / f"{k}.left").touch()
         os.utime(heard / f"{k}.left", (k, k))
-    with dj.sites.Site(ZEROS, tmp_path, poll=0.01, overlap=False) as site:
+    with AdaptiveSite(ZEROS, tmp_path, poll=0.01, overlap=False) as site:
         site.finish(site.sync(site.sync(site.params)))
     assert {x.stem for x in heard.iterdir()} == {"7", "8", site.name}
 

@@ -18,7 +18,7 @@ import pytest
 import decentral_jax as dj
 from tests.support.sites.threads import in_threads, wait_for
 
-Site = functools.partial(dj.sites.Site, poll=0.005)
+Site = functools.partial(dj.sites.Site, poll=0.005, outer="adaptive")
 ZEROS = np.zeros((8, 32), "float32")
 EVEN, ODD = slice(0, 4), slice(4, 8)  # the rows of even and of odd rounds
 # The steps of a fast and a slow site. They are orthogonal in each row.

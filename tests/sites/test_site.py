@@ -29,7 +29,7 @@ from decentral_jax.sites._protocol._requests import Create, Exists, Get
 from decentral_jax.sites._runtime import _store
 from tests.support.sites.threads import in_threads
 
-Site = functools.partial(dj.sites.Site, poll=0.005, overlap=False)
+Site = functools.partial(dj.sites.Site, poll=0.005, overlap=False, outer="adaptive")
 RANDOM = np.random.default_rng(0)
 # Sites compile for each size of a piece, so the tests share few: 1, 5, 176, and 512.
 START = {
@@ -684,7 +684,7 @@ def test_every_logger_takes_the_status_of_a_whole_run(tmp_path):
         dj.metrics.JSONLines(tmp_path / "log.jsonl"),
         dj.metrics.ProgressBar(3),
     )
-    with loggers, dj.sites.Site(jnp.zeros(4), tmp_path / "run", overlap=False) as site:
+    with loggers, Site(jnp.zeros(4), tmp_path / "run") as site:
         params = site.params
         while site.step < 3:
             loggers.log(site.step, site.status)

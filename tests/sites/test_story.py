@@ -59,7 +59,8 @@ if kind == "handles":
     signal.signal(signal.SIGTERM, lambda *_: print("handled", flush=True))
 options = {"poll": 0.01, "sigterm_seconds": 3 if kind in ("sleeps", "blocks") else 100}
 first = np.zeros((8, 32), "float32")
-with dj.sites.Site(first, folder, period=period and 100, **options) as site:
+options |= {"period": period and 100, "outer": "adaptive"}
+with dj.sites.Site(first, folder, **options) as site:
     params = site.sync(site.params + 1)
     if kind == "forks":
         context = multiprocessing.get_context("fork")

@@ -27,7 +27,7 @@ from decentral_jax.sites._runtime import _store, _streaming_background
 from tests.support.compressors import normal
 from tests.support.sites.threads import in_threads
 
-Site = functools.partial(dj.sites.Site, poll=0.02, overlap=False)
+Site = functools.partial(dj.sites.Site, poll=0.02, overlap=False, outer="adaptive")
 # Sites compile for each shape of a piece, so most tests share this one.
 SHAPE = 8, 32
 START = normal(SHAPE)
@@ -249,7 +249,7 @@ def test_only_small_changes_are_read_by_all_sites(size, most_unmerged):
     params = jax.ShapeDtypeStruct((size,), "float32")
     link = {"bandwidth": 1e12, "compute": 1.0, "latency": 1000.0}
     delays = [
-        dj.sites.plan(params, sites=sites, **link).delay // 1000
+        dj.sites.plan(params, sites=sites, outer="adaptive", **link).delay // 1000
         for sites in (most_unmerged, most_unmerged + 1)
     ]
     assert delays == [7, 14]
@@ -316,7 +316,7 @@ def test_the_plan_has_the_bytes_of_a_period(merges, tmp_path, monkeypatch):
 
     monkeypatch.setattr(_store, "_answer", counting)
     trained(tmp_path, normal((4, 4, *SHAPE), seed=1))
-    plan = dj.sites.plan(START, sites=4, bandwidth=1e6, compute=1)
+    plan = dj.sites.plan(START, sites=4, bandwidth=1e6, compute=1, outer="adaptive")
     assert (counts[True] / 4, counts[False] / 4) == (plan.upload, plan.download)
     assert (tmp_path / "merged").exists() == merges
 

@@ -63,7 +63,7 @@ class Guest:
       ...     with dj.sites.trainers.Guest(folder, num_steps=5) as guest:
       ...         while state["step"] < 5:
       ...             state = guest.after_step(train_step(guest.before_step(state)))
-      >>> state["params"]
+      >>> state["params"].round()
       Array([5., 5.], dtype=float32)
     """
 

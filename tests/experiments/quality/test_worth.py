@@ -90,7 +90,7 @@ def test_the_simulated_link_carries_the_bytes_of_real_streaming_sites(sites):
     params = [jax.ShapeDtypeStruct(shape, "float32") for shape in SHAPES]
     link = {"bandwidth": 1e6, "compute": 1.0}
     old = dj.sites.plan(params, sites=8, period=100, **link)
-    new = dj.sites.plan(params, sites=sites, **link)
+    new = dj.sites.plan(params, sites=sites, outer="adaptive", **link)
     steps = 50 * (new.upload + new.download) / (old.upload + old.download)
     assert streaming_steps(50, sites) == pytest.approx(steps, rel=0.02)
     # The simulation has whole steps per round, and the plan their mean.

@@ -49,6 +49,7 @@ def accuracy(model):
 
 def fit(model, store, *others, epochs=4, site=EXACT, data=(INPUTS, LABELS), **options):
     """Trains for epochs of ten steps."""
+    site = {"outer": "adaptive"} | site  # The flat rule compiles for longer.
     first = [dj.sites.trainers.keras(store, poll=0.02, **site)] if store else []
     options = {"batch_size": 8, "verbose": 0} | options
     return model.fit(*data, epochs=epochs, callbacks=[*first, *others], **options)
@@ -76,7 +77,7 @@ class Rates(callbacks.Callback):
 
 @PACES
 def test_the_store_has_a_usable_model_with_names(period, tmp_path):
-    store, site = tmp_path / "run", {"period": period}
+    store, site = tmp_path / "run", {"period": period, "outer": None}
     fit(first := classifier(), store, site=site)
     assert accuracy(first) > 0.95
     # Keras gives the layers of these models other names.

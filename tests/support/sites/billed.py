@@ -44,7 +44,8 @@ CASES = [
 def train(case, rounds):
     logging.disable(logging.WARNING)
     _pace.LONGEST_PERIOD *= case.pauses
-    with dj.sites.Site(case.params, "s3://runs/a", num_steps=case.num_steps) as site:
+    options = {"num_steps": case.num_steps, "outer": "adaptive"}
+    with dj.sites.Site(case.params, "s3://runs/a", **options) as site:
         params, end = site.params, time.monotonic()
         move = np.random.default_rng(site.seed).random(params.shape, "f")
         for step in range(case.num_steps):
@@ -105,6 +106,7 @@ def planned(case):
         bandwidth=BANDWIDTH,
         compute=case.step_seconds,
         latency=LATENCY,
+        outer="adaptive",
         num_steps=case.num_steps if case.pauses else None,
     )
     each = {"bytes": plan.download, "requests": plan.requests, "writes": plan.writes}

@@ -100,7 +100,12 @@ def read(folder, data, steps=None, **options):
     """Trains in a run, and returns its examples in their order."""
     seen = []
     with dj.sites.Site(
-        np.zeros(4, "f4"), folder, overlap=False, poll=0.01, name="site"
+        np.zeros(4, "f4"),
+        folder,
+        overlap=False,
+        poll=0.01,
+        name="site",
+        outer="adaptive",
     ) as site:
         params = site.params
         batches = site.batches(data, BATCH, epochs=EPOCHS, **options)
