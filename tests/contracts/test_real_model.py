@@ -55,6 +55,7 @@ def on_sites(recipe, period=10):
     optimizer = real_model.recipe(recipe)
     step = jax.jit(functools.partial(take_step, optimizer))
     options = {"period": period, "num_steps": STEPS, "quorum": WORKERS}
+    options["outer"] = "adaptive"  # The flat rule compiles for minutes here.
     if period and recipe == "sgd":
         options["outer"] = "average"  # as the manual advises
 
