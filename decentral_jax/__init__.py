@@ -75,6 +75,7 @@ from decentral_jax.mixing import (
     average,
     average_by_factors,
     mix,
+    send_to_neighbors,
     worker_index,
 )
 from decentral_jax.processes import initialize
@@ -105,6 +106,7 @@ __all__ = [
     "mix",
     "sample_active",
     "scan",
+    "send_to_neighbors",
     "topology",
     "traces",
     "transforms",

@@ -15,12 +15,14 @@ from decentral_jax._collectives.gossip import (
     mix_all,
     mix_differences,
 )
+from decentral_jax._collectives.neighbors import send_rows
 from decentral_jax._core.checks import (
     check_arrays,
     check_dtypes,
     check_int,
     check_wire_dtype,
 )
+from decentral_jax._core.keys import is_key
 from decentral_jax._core.numbers import cast_like, sent_dtypes, wide
 from decentral_jax.topology import AnyTopology, Topology, check_topology, exact_factors
 
@@ -31,6 +33,7 @@ __all__ = [
     "average",
     "average_by_factors",
     "mix",
+    "send_to_neighbors",
     "worker_index",
 ]
 
@@ -128,6 +131,67 @@ def mix(
         own, topology, axis_name, step, active, like=tree, wire_dtype=wire_dtype
     )
     return cast_like(jax.tree.map(jnp.add, own, change), tree)
+
+
+@keeps_splits
+def send_to_neighbors(
+    messages: Tree, topology: Topology, axis_name: AxisName = "workers"
+) -> Tree:
+    """Sends each neighbor its own message, and returns the message of each neighbor.
+
+    Row `k` of `messages` goes to this worker's `k`-th neighbor, in ascending order of
+    their indices, and row `k` of the result comes from that neighbor. If a worker has
+    fewer neighbors than rows, its last rows are ignored, and are zeros in the result.
+    On a directed graph, the rows of `messages` are those of the worker's receivers, and
+    the rows of the result those of its senders.
+
+    Unlike `jax.lax.ppermute`, it also works with several workers on each of several
+    devices. `dj.communication_costs` counts all rows, as the busiest worker sends them.
+
+    Args:
+      messages: This worker's pytree of arrays of numbers or Booleans, each with the
+        shape `[topology.max_degree, ...]`.
+      topology: A static graph from `dj.topology`. Only its edges matter, and not their
+        weights. It may be disconnected.
+      axis_name: Name of the worker axis, whose size must be `topology.num_workers`.
+
+    Returns:
+      A tree of the same shapes and dtypes, with the messages exactly as they were sent.
+
+    Raises:
+      ValueError: If an array does not have `topology.max_degree` rows.
+
+    Example:
+      >>> import decentral_jax as dj, jax, jax.numpy as jnp
+      >>> chain = dj.topology.path(3)
+      >>> send = lambda rows: dj.send_to_neighbors(rows, chain)
+      >>> messages = jnp.array([[1, -1], [10, 12], [21, -1]])  # 12 is from 1 to 2
+      >>> jax.vmap(send, axis_name="workers")(messages).tolist()
+      [[10, 0], [1, 21], [12, 0]]
+    """
+    check_topology(topology, doubly_stochastic=False, static=True, connected=False)
+    axis = bind(axis_name, topology)
+    _check_messages(messages, topology.max_degree)
+    return send_rows(messages, list(topology.graph.edges), axis)
+
+
+def _check_messages(messages: object, degree: int) -> None:
+    """Checks that all leaves are plain arrays with one row per neighbor."""
+    check_arrays("messages", messages)
+    for path, x in jax.tree.leaves_with_path(messages):
+        name = f"messages{jax.tree_util.keystr(path)}"
+        if is_key(x):
+            raise TypeError(
+                f"{name} must hold numbers or Booleans, got PRNG keys: send "
+                "jax.random.key_data(keys)."
+            )
+        if jnp.shape(x)[:1] != (degree,):
+            raise ValueError(
+                f"{name} must have {degree} as its first dimension, which is "
+                f"topology.max_degree, got shape {jnp.shape(x)}: stack one message per "
+                "neighbor, and fill up with any values where a worker has fewer. To "
+                f"send all the same x, pass jnp.stack([x] * {degree})."
+            )
 
 
 @keeps_splits

@@ -36,10 +36,11 @@ def check_method(
 ) -> None:
     """Checks that your algorithm takes the same steps as your NumPy version of it.
 
-    The check trains a model of ten parameters with both, on one device and on several,
-    and compares the parameters after each step. It also checks that the state survives
-    a checkpoint, and that a step in bfloat16 changes no dtype. :doc:`/reference/steps`
-    says how.
+    The check trains a model of ten parameters with both, and compares the parameters
+    after each step. It does so on one device, with several workers on each of several
+    devices, and on as many devices as possible, so run it with eight real or fake ones.
+    It also checks that the state survives a checkpoint, and that a step in bfloat16
+    changes no dtype. :doc:`/reference/steps` says how.
 
     Args:
       tx: The algorithm to check, as the optax transformation that each worker runs.
@@ -62,8 +63,9 @@ def check_method(
         steps.
 
     Raises:
-      AssertionError: If the results of `tx` and `rule` differ or are not finite, or if
-        the counted bytes differ from `bytes_sent`.
+      AssertionError: If the results of `tx` and `rule` differ or are not finite, if the
+        counted bytes differ from `bytes_sent`, or if `tx` calls a collective of
+        `jax.lax` that fails with several workers on each of several devices.
       TypeError: If a step changes a dtype.
 
     Example:
@@ -105,15 +107,48 @@ def check_method(
         if costs.period is not None:
             costs = communication_costs(tx, params, axis_sizes=sizes)
         np.testing.assert_allclose(costs.bytes_sent, bytes_sent, err_msg="bytes")
-    most = max(k for k in range(1, len(jax.devices()) + 1) if n % k == 0)
-    for count in sorted({1, most}):
+    for count in _device_counts(sizes):
         workers = Workers(num_workers, devices=jax.devices()[:count])
-        # The scan raises an error if a step changes a dtype.
-        half = _inputs(tx, workers, losses, jnp.bfloat16)
-        jax.eval_shape(workers.spmd(training(tx)), *half)
+        _check_trace(tx, workers, losses)
         found = np.moveaxis(_path(tx, workers, losses).reshape(n, steps, SIZE), 1, 0)
         where = f"tx and rule differ, with the workers on {count} of the devices"
         np.testing.assert_allclose(found, expected[1:], 0, atol, err_msg=where)
+
+
+def _device_counts(sizes: Mapping[str, int]) -> list[int]:
+    """Returns 1, the fewest devices that divide each axis, and the most that fit."""
+    available, n = len(jax.devices()), math.prod(sizes.values())
+    counts = {1, max(k for k in range(1, available + 1) if n % k == 0)}
+    # `Workers` divides an axis only after those before it have a device per worker.
+    before = 1
+    for size in sizes.values():
+        parts = next((k for k in range(2, size + 1) if size % k == 0), 1)
+        counts.add(before * parts)
+        before *= size
+    return sorted(count for count in counts if count <= available)
+
+
+def _check_trace(
+    tx: optax.GradientTransformation, workers: Workers, losses: "Losses"
+) -> None:
+    """Checks that a step can be traced in the workers' layout, and keeps its dtypes."""
+    half = _inputs(tx, workers, losses, jnp.bfloat16)
+    try:
+        # The scan raises an error if a step changes a dtype.
+        jax.eval_shape(workers.spmd(training(tx)), *half)
+    except NameError as error:
+        # A name that is unbound even on one device is misspelled.
+        if workers.num_devices == 1 or "unbound axis name" not in str(error):
+            raise
+        raise AssertionError(
+            f"tx fails with {workers.num_workers} workers on {workers.num_devices} "
+            "devices, because the collectives of jax.lax do not work with several "
+            "workers on each of several devices: call dj.send_to_neighbors or dj.mix "
+            "in place of ppermute, dj.average in place of pmean and psum, and "
+            "dj.worker_index in place of axis_index. In place of axis_size, take "
+            "topology.num_workers. For all_gather and all_to_all, call "
+            "dj.send_to_neighbors with dj.topology.complete(n)."
+        ) from error
 
 
 def _enough_steps(tx: optax.GradientTransformation, sizes: Mapping[str, int]) -> int:

@@ -148,6 +148,7 @@ def test_the_guides_own_test_passes_under_each_map(standard_promotion):
     test = names["test_a_step_follows_the_equation"]
     for on_workers in test.pytestmark[0].args[1]:
         test(on_workers)
+    names["test_relay_sum"]()
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ import optax
 import pytest
 
 import decentral_jax as dj
+from decentral_jax.testing import _device_counts
 from tests.support.registry import ALGORITHMS
 
 NAMES = ["d_psgd_one_peer", "mtgc", "ringmaster"]
@@ -141,3 +142,58 @@ def test_runs_that_are_not_finite_do_not_pass(value):
     tx = optax.GradientTransformation(lambda params: (), update)
     with pytest.raises(AssertionError, match="not finite in row 1"):
         dj.testing.check_method(tx, rule, 4)
+
+
+def with_left_neighbor(from_left):
+    """Returns SGD whose result is averaged with the left neighbor's, and its rule."""
+
+    def update(updates, state, params):
+        own = jax.tree.map(lambda x, g: x - 0.1 * g, params, updates)
+        left = jax.tree.map(from_left, own)
+        return jax.tree.map(lambda a, b, x: (a + b) / 2 - x, own, left, params), state
+
+    def rule(gradient, x, steps):
+        path = [x]
+        for t in range(steps):
+            own = path[t] - [0.1 * gradient(t, i, path[t][i]) for i in range(8)]
+            path.append((own + np.roll(own, 1, axis=0)) / 2)
+        return np.array(path)
+
+    return optax.GradientTransformation(lambda params: (), update), rule
+
+
+SHIFT = [(i, (i + 1) % 8) for i in range(8)]
+OF_LAX = {
+    "ppermute": lambda x: jax.lax.ppermute(x, "workers", SHIFT),
+    "all_gather": lambda x: jax.lax.all_gather(x, "workers")[dj.worker_index() - 1],
+}
+
+
+@pytest.mark.parametrize("name", OF_LAX)
+def test_what_fails_with_several_workers_on_each_of_several_devices(name):
+    message = rf"8 workers on 2 devices.*dj\.send_to_neighbors.*{name}"
+    with pytest.raises(AssertionError, match=message):
+        dj.testing.check_method(*with_left_neighbor(OF_LAX[name]))
+
+
+@pytest.mark.slow
+def test_the_replacement_of_ppermute_passes():
+    shift = dj.topology.from_matrix((np.eye(8) + np.roll(np.eye(8), 1, axis=0)) / 2)
+    method = with_left_neighbor(lambda x: dj.send_to_neighbors(x[None], shift)[0])
+    dj.testing.check_method(*method, bytes_sent=40)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("sizes", "counts"),
+    [
+        ({"workers": 8}, [1, 2, 8]),
+        ({"workers": 9}, [1, 3]),
+        ({"workers": 7}, [1, 7]),
+        ({"workers": 1}, [1]),
+        ({"hub": 2, "worker": 4}, [1, 2, 4, 8]),
+        ({"hub": 3, "worker": 2}, [1, 3, 6]),
+    ],
+)
+def test_each_axis_is_divided_among_devices(sizes, counts):
+    assert _device_counts(sizes) == counts
