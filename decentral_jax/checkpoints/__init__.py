@@ -13,5 +13,6 @@ describes the files.
 
 from decentral_jax.checkpoints._checkpoints import Checkpoints, Restored
 from decentral_jax.checkpoints._migration import migrate
+from decentral_jax.checkpoints._one_model import load_model
 
-__all__ = ["Checkpoints", "Restored", "migrate"]
+__all__ = ["Checkpoints", "Restored", "load_model", "migrate"]

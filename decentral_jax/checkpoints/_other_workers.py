@@ -73,7 +73,8 @@ def start_anew(
     # Give all new workers the model, and fresh optimizer states.
     states = []
     for params, opt_state, init in trained:
-        model = workers.replicate(_evaluated(saved, params, opt_state), equal_keys=True)
+        model = evaluated_model(saved, params, opt_state)
+        model = workers.replicate(model, equal_keys=True)
         arrays = jax.tree.leaves((model, workers.spmd(init)(model)))
         numbers = jax.tree.leaves((params, opt_state))
         new |= {i: x for i, x in zip(numbers, arrays, strict=True) if i in taken}
@@ -141,7 +142,7 @@ def _read(
             yield i, x.reshape(count, *x.shape[len(sizes) :])
 
 
-def _evaluated(saved: SavedArrays, params: PyTree, opt_state: PyTree) -> PyTree:
+def evaluated_model(saved: SavedArrays, params: PyTree, opt_state: PyTree) -> PyTree:
     """Returns the evaluated model of the old workers."""
     names = tuple(saved.notes["workers"])
 

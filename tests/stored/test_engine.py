@@ -46,6 +46,8 @@ def test_the_run_continues(path, commit, expected):
     opened = run_engine(path, commit, applied)
     assert digest(opened.params) == expected["params"], "it has other parameters"
     assert_has_moments(opened.opt_state, expected["moments"])
+    model = dj.checkpoints.load_model(path)
+    assert_close(sample(model), sample(opened.eval_params), "the loaded model")
     run = run_engine(path, commit, 2 * applied)
     assert_close(sample(run.eval_params), expected["last"], "further training")
     arrivals = arrivals_of(run)

@@ -8,6 +8,7 @@ the workers' models at that step, and after three more. In `without_notes`, the 
 import json
 import tarfile
 
+import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -55,6 +56,13 @@ def test_checkpoints_continue(archive, name, tmp_path):
     assert (found.step, found.data, found.reset) == (5, {"epoch": 2}, False)
     params, opt_state = found.state
     assert jax.tree.map(np.ndarray.tolist, workers.gather(params)) == saved
+    # The state of error feedback had a class that no release defines.
+    if archive == "with_notes" and name not in ("ef_sgd", "def_sgd"):
+        model = dj.checkpoints.load_model(tmp_path / name)
+        chex.assert_trees_all_close(model, workers.model(opt_state, params), atol=1e-6)
+    else:
+        with pytest.raises(ValueError, match=r"which model to evaluate.*: restore it"):
+            dj.checkpoints.load_model(tmp_path / name)
 
     for _ in range(3):
         params, opt_state = step(params, opt_state, workers.shard(TARGETS))
