@@ -176,6 +176,8 @@ def in_float64(name, adamw, steps):
 
 
 PLAIN_ROUNDS = {"rounds": 2, "gossip_momentum": 0.0}
+# These have less noise than a worker's own gradient: their rounds, and the momentum.
+MIXED_TRACKERS = {"detag_default": DEFAULT_SETTINGS, "detag": (2, 0.0)}
 BY_THE_PAGES = {
     "detag_default": lambda x: dj.detag(x, RING),
     "detag": lambda x: dj.detag(x, RING, as_published=True, **PLAIN_ROUNDS),
@@ -192,8 +194,8 @@ def test_they_follow_a_reference_in_float64_for_20_000_steps(name, n):
     optimizer = optax.adamw(0.01, **options)
     if n > 1:
         optimizer = dj.worker_adamw(0.01, **options)
-    if n > 1 and name == "detag_default":
-        n = default_detag.tracker_variance(RING.matrix, *DEFAULT_SETTINGS)
+    if n > 1 and name in MIXED_TRACKERS:
+        n = default_detag.tracker_variance(RING.matrix, *MIXED_TRACKERS[name])
     expected = in_float64(name, worker_adam.worker_adamw(0.01, n, **options), 20_000)
     found = rare_rows(BY_THE_PAGES[name](optimizer), 20_000)[-1]
     np.testing.assert_allclose(found, expected, atol=1e-3)
