@@ -61,7 +61,9 @@ def algorithms(n: int) -> dict[str, Algorithm]:
             lambda: dj.d2(adamw, lazy, order="combine_then_adapt"), ring
         ),
         "DSGT": Algorithm(lambda: dj.dsgt(adamw, ring), ring),
-        "DeTAG, 4 rounds": Algorithm(lambda: dj.detag(adamw, ring, rounds=4), ring),
+        "DeTAG, 4 rounds": Algorithm(
+            lambda: dj.detag(adamw, ring, as_published=True, rounds=4), ring
+        ),
         "SGP, one-peer exponential": Algorithm(
             lambda: dj.sgp(adamw, one_peer), one_peer
         ),

@@ -83,10 +83,10 @@ CASES: dict[str, Callable[[], Case]] = {
         _compressed_peers(0.05),
     ),
     "detag": lambda: Case(
-        "dj.detag with one round, at the rate 0.3",
+        "The published dj.detag with one round, at the rate 0.3",
         "rounds=2",
-        dj.detag(0.3, RING, rounds=1),
-        dj.detag(0.3, RING, rounds=2),
+        dj.detag(0.3, RING, as_published=True, rounds=1),
+        dj.detag(0.3, RING, as_published=True, rounds=2),
         own_classes=True,
     ),
     "storm": lambda: Case(

@@ -44,7 +44,8 @@ ALGORITHMS: dict[str, Callable[[], optax.GradientTransformation]] = {
     "extra": lambda: dj.d2(RATE, RING.lazy(0.75), order="combine_then_adapt"),
     "dsgt": lambda: dj.dsgt(RATE, RING),
     "dsgt, adapt first": lambda: dj.dsgt(RATE, RING, order="adapt_then_combine"),
-    "detag": lambda: dj.detag(RATE, RING, rounds=4),
+    "detag": lambda: dj.detag(RATE, RING),
+    "detag, as published": lambda: dj.detag(RATE, RING, as_published=True, rounds=4),
     "defacto": lambda: dj.defacto(RATE, RING),
     "ef_sgd": lambda: dj.ef_sgd(RATE, BLOCK),
     "ef_sgd, top-k": lambda: dj.ef_sgd(RATE, TOP),
@@ -145,7 +146,8 @@ INVARIANTS: dict[str, Callable[[Any, Any, Any], np.ndarray]] = {
     "dsgt, adapt first": lambda params, state, gradient: (
         _mean(state[0].tracker) - _mean(gradient)
     ),
-    "detag": lambda params, state, gradient: (
+    "detag": lambda params, state, gradient: _mean(state.correction),
+    "detag, as published": lambda params, state, gradient: (
         _mean(state.tracker) - _mean(state.previous)
     ),
     "d2": lambda params, state, gradient: _mean(state[-1].correction),

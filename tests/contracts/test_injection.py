@@ -99,7 +99,16 @@ def numbers(name):
 FACTORIES = list(_factories())
 FLOATING = [n for n in FACTORIES if injectable(n) & set(numbers(n))]
 INJECTED = [(n, a) for n in FLOATING for a in numbers(n) if a in injectable(n)]
-SHAPED = [(n, a) for n in FACTORIES for a in numbers(n) if a not in injectable(n)]
+# There, `num_workers` only enters a formula; test_worker_adam.py injects it.
+UNSHAPED = {
+    (n, "num_workers") for n in ("for_workers", "scale_by_worker_adam", "worker_adamw")
+}
+SHAPED = [
+    (n, a)
+    for n in FACTORIES
+    for a in numbers(n)
+    if a not in injectable(n) and (n, a) not in UNSHAPED
+]
 
 
 def arguments(name, which=0):
