@@ -86,6 +86,20 @@ def test_powersgd_keeps_its_residual_but_not_another_rank(directly, tmp_path):
         reopened(state, old, *start(other, 1), tmp_path / "other", directly)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("optimizer", [optax.adam, optax.adafactor])
+def test_for_workers_continues_on_other_devices(optimizer, tmp_path):
+    wrapped = dj.for_workers(optimizer(0.01))
+    tx = dj.sharded(dj.local_sgd(wrapped, period=2), SPECS)
+    (old, state), (new, like) = start(tx, 2), start(tx, 4)
+    state = trained(tx, old, state, range(3))
+    restored = reopened(state, old, new, like, tmp_path, directly=False)
+    chex.assert_trees_all_equal(*jax.device_get((restored, state)))
+    found = jax.device_get(trained(tx, new, restored, range(3, 5)))
+    expected = jax.device_get(trained(tx, old, state, range(3, 5)))
+    chex.assert_trees_all_close(found[0], expected[0], atol=1e-6)
+
+
 def state_of_parts(optimizer, grads):
     """Returns the state after a step if each of two devices keeps that of its parts."""
 

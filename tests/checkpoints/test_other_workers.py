@@ -313,16 +313,28 @@ def test_a_state_that_only_some_workers_share_becomes_the_mean(tmp_path):
     np.testing.assert_array_equal(found.opt_state.trace, 1.75)
 
 
+WITH_ADAM = {
+    "worker_adamw": lambda n: dj.d_psgd(dj.worker_adamw(0.05), dj.topology.complete(n)),
+    "for_workers": lambda n: dj.d_psgd(
+        dj.for_workers(optax.adamw(0.05)), dj.topology.complete(n)
+    ),
+    # The ratio changes, too.
+    "send_less": lambda n: dj.send_less(optax.adamw(0.05), ratio=30 if n == 8 else 45),
+}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("numbers", [(8, 4), (2, 8)])
-def test_the_loss_does_not_jump_with_other_workers(tmp_path, numbers):
+@pytest.mark.parametrize("name", WITH_ADAM)
+@pytest.mark.usefixtures("standard_promotion")
+def test_the_loss_does_not_jump_with_other_workers(tmp_path, name, numbers):
     """Near the optimum, a new Adam would take steps of the full learning rate."""
     rng = np.random.default_rng(0)
     optimum = rng.standard_normal(100, np.float32)
     losses = []
     for n, steps in zip(numbers, (300, 20), strict=True):
         workers = dj.Workers(n, jax.devices()[:1])
-        tx = dj.d_psgd(dj.worker_adamw(0.05), dj.topology.complete(n))
+        tx = WITH_ADAM[name](n)
 
         def step(state, noise, tx=tx):
             params, opt_state = state

@@ -38,9 +38,9 @@ class Job:
     # Whether `save` got the trees one by one, as one tuple, or from `nnx.split`.
     saved_as: Literal["trees", "tuple", "split"] = "trees"
     is_exact: bool = True  # False for the library's own rules, which may be tuned
-    # Whether `dj.send_less` had the adaptive rule, and continues with another one.
+    # Whether the run continues with another rule of `dj.send_less`.
     has_new_rule: bool = False
-    # That rule from its public parts, which have a place for its outer momentum.
+    # The adaptive rule from its parts, which have a place for its outer momentum.
     parts: Callable[[], optax.GradientTransformation] | None = None
     is_sharded: bool = False  # with two devices per worker
     keyword: Literal["grad_fn", "weight", None] = None  # which `update` also gets
@@ -406,7 +406,7 @@ def of_send_less(
     )
 
 
-def old_send_less(
+def adamw_send_less(
     ratio: int, num_steps: int, rule: str, start: Start, workers: int
 ) -> Job:
     job = Job(optax.identity, start, workers)
@@ -424,14 +424,16 @@ def schedule_free_flat() -> Any:
 
 
 JOBS["55e4256"] = {
-    "send_less": old_send_less(60, 24, "adaptive", arrays(kernel=(8, 4)), 4),
-    "different_data": old_send_less(
+    "send_less": adamw_send_less(60, 24, "adaptive", arrays(kernel=(8, 4)), 4),
+    "different_data": adamw_send_less(
         30, 24, "adaptive different_data", arrays(kernel=(8, 4)), 4
     ),
 }
 JOBS["c1d3086"] = {
-    "streaming": old_send_less(30, 40, "adaptive streaming", arrays(kernel=(4, 16)), 2),
-    "different_data": old_send_less(
+    "streaming": adamw_send_less(
+        30, 40, "adaptive streaming", arrays(kernel=(4, 16)), 2
+    ),
+    "different_data": adamw_send_less(
         15, 40, "adaptive streaming different_data", arrays(kernel=(4, 16)), 2
     ),
     "delay": own_rule(delayed_stream, arrays(kernel=(4, 16)), 2),
@@ -549,6 +551,35 @@ JOBS["9be2e35"] = {
     name: JOBS["cdcfd4b"][name]
     for name in ("detag", "def_a", "d_grab", "mll_sgd", "mean_nnx", "flat_streaming")
 } | {name: JOBS["ce9a44b"][name] for name in ("dsgt", "beer", "detag_phase_end")}
+
+# The last commit with the adaptive rule, and with the mean one without a wrapper.
+JOBS["6ae10e7"] = {
+    "adaptive_nnx": adamw_send_less(
+        30, 40, "adaptive different_data", in_nnx(lambda: kernel_net(32, 16)), 4
+    ),
+    "adaptive_streaming_nnx": adamw_send_less(
+        30, 40, "adaptive streaming", in_nnx(lambda: kernel_net(32, 16)), 4
+    ),
+    "adaptive_many_leaves": adamw_send_less(
+        60, 40, "adaptive", listed(*[(2,)] * 16), 4
+    ),
+    "mean_adamw": dataclasses.replace(
+        adamw_send_less(60, 40, "mean", WIDE_LAYER, 4), has_new_rule=True
+    ),
+}
+
+# The default form of DeTAG, and `dj.for_workers`, also inside `dj.send_less`.
+JOBS["abf732c"] = {
+    "detag": own_rule(
+        lambda: dj.detag(adamw(0.05, 0.01, 40), topology.ring(4), rounds=2), LAYER, 4
+    ),
+    "for_workers": own_rule(
+        lambda: d_psgd(dj.for_workers(adamw(0.05, 0.01, 40)), lazy_ring(4)), LAYER, 4
+    ),
+    "mean_nnx": adamw_send_less(
+        30, 40, "mean different_data", in_nnx(lambda: kernel_net(32, 16)), 4
+    ),
+}
 
 # The engine's master, parameters, and number of workers, by the commit.
 ENGINES: dict[str, Callable[[], tuple[Any, Any, int]]] = {

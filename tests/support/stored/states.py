@@ -38,6 +38,7 @@ NEW_RULE_LENGTHS, NEW_RULE_COSINE = (0.5, 2.0), 0.7
 OUTER_MOMENTUM = "/outer/0/0/momentum/"
 # The fields in which optax and the library keep the moments of optimizers.
 MOMENTS = {"momentum", "mu", "nu", "smoothed", "trace", "z"}
+MOMENTS |= {"correction", "own_squares", "smoothed_squares"}
 AMSGRAD_MOMENTS = {"largest", "mean", "square"}
 
 

@@ -32,7 +32,7 @@ from tests.support.stored.jobs import JOBS
 Record = dict[str, Any]
 
 SAVED_STEP = 14  # in the middle of every job's period, phase, and epoch
-WITH_ORBAX = "detag", "mean_nnx"
+WITH_ORBAX = "detag", "mean_nnx", "adaptive_nnx", "for_workers"
 OUTER_RULES = "adaptive", "flat"  # of the runs of sites
 READING = {"data": "array", "size": 200, "batch_size": 5, "epochs": 2, "surplus": 10}
 
