@@ -47,7 +47,6 @@ from typing import Any
 
 from decentral_jax import (
     algorithms,
-    comparison,
     compression,
     topology,
     traces,
@@ -62,7 +61,6 @@ from decentral_jax.communication import (
     CommunicationCost,
     communication_cost,
 )
-from decentral_jax.comparison import compare
 from decentral_jax.evaluation import consensus_distance, eval_params
 from decentral_jax.faults import (
     ZeroNonfiniteState,
@@ -95,8 +93,6 @@ __all__ = [
     "average_by_factors",
     "communication_cost",
     "communication_costs",
-    "compare",
-    "comparison",
     "compression",
     "consensus_distance",
     "eval_params",
@@ -113,6 +109,7 @@ __all__ = [
     "worker_index",
     "zero_nonfinite_updates",
 ]
+__all__ += ["compare", "comparison"]  # noqa: F405  # pyright: ignore
 __all__ += algorithms.__all__
 __all__ += transforms.__all__
 __all__.remove("d_grab")  # Both have it.
@@ -123,6 +120,7 @@ _old_pickles.install()
 # Modules that many programs do not need, imported at their first use.
 _LATER = (
     "checkpoints",
+    "comparison",
     "data",
     "engine",
     "metrics",
@@ -135,11 +133,13 @@ _LATER = (
 
 def __dir__() -> list[str]:
     """Returns the public names, which `dir` and completion show."""
-    return sorted([*__all__, *_LATER, "__version__"])
+    return sorted({*__all__, *_LATER, "__version__"})
 
 
 def __getattr__(name: str) -> Any:
     """Imports a module at its first use."""
+    if name == "compare":
+        return __getattr__("comparison").compare
     if name in _LATER:
         return importlib.import_module(f"decentral_jax.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -22,6 +22,7 @@ from decentral_jax._jaxpr_analysis.jaxprs import (
     is_discrete,
     mapped_axes,
     on_abstract_devices,
+    split_scan,
     trace,
 )
 
@@ -244,6 +245,9 @@ def _known(leaf: Any) -> Any:
 # Stands among the collectives of a program whose cost depends on unknown values.
 UNKNOWN = Collective("", "", 0, 0.0)
 
+# The most iterations of a `lax.scan` whose counters are followed one by one.
+LONGEST_SCAN = 2**16
+
 
 class Messages(Numbers):
     """Finds the collectives of a program, for known values of its step counters.
@@ -276,6 +280,21 @@ class Messages(Numbers):
         inside._plans = {}
         inside._sizes = {**self._sizes, **eqn.params["mesh"].shape}
         return super(Messages, inside).rule(eqn)
+
+    def scan(self, eqn: JaxprEqn, values: list[Any], events: Events) -> Sequence[Any]:
+        joined: Events = []
+        fixed, carry, rows = split_scan(eqn, values)
+        results, length = super().scan(eqn, values, joined), eqn.params["length"]
+        is_unknown = any(event.kind == UNKNOWN.kind for event in joined)
+        if not is_unknown or [*results] == [*carry] or length > LONGEST_SCAN:
+            events += joined
+            return results
+        # A counter in the carry may decide what each iteration sends.
+        for _ in range(length):
+            results, inside = self(eqn.params["jaxpr"], [*fixed, *carry, *rows])
+            carry = results[: len(carry)]
+            events += inside
+        return carry
 
     def combine(self, eqn: JaxprEqn, condition: Any, parts: list[Events]) -> Events:
         events, params = super().combine(eqn, condition, parts), eqn.params

@@ -1,36 +1,42 @@
-"""`dj.compare`: checks its arguments, and takes the runs in turn."""
+"""`dj.compare`, and the checks of its arguments."""
 
-import functools
+import contextlib
 import math
 import sys
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, cast
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
 
 import numpy as np
-import optax
 
-from decentral_jax import topology
-from decentral_jax._core.checks import check_int, check_interval, check_optimizer
-from decentral_jax.algorithms import all_reduce_sgd, detag, send_less
-from decentral_jax.communication import CommunicationCost
-from decentral_jax.comparison._results import ALL_REDUCE, ALONE, Comparison, Run
-from decentral_jax.comparison._training import Program, Trainer, check_enough_batches
-from decentral_jax.traffic import CommunicationCosts
+from decentral_jax._core.checks import check_bool, check_int, check_interval
+from decentral_jax.comparison import _methods
+from decentral_jax.comparison._data import check_examples, part_of, read_batches
+from decentral_jax.comparison._methods import Method, Optimizer, Rate
+from decentral_jax.comparison._papers import paper_methods
+from decentral_jax.comparison._program import Program
+from decentral_jax.comparison._results import Comparison
+from decentral_jax.comparison._schedule import Schedule
+from decentral_jax.comparison._survey import surveys
+from decentral_jax.comparison._training import Task
+from decentral_jax.planning._network import Network
+from decentral_jax.processes._interrupts import uninterrupted
 from decentral_jax.workers._workers import Workers, check_workers
-
-FromRate = Callable[[float], optax.GradientTransformation]
 
 
 def compare(
-    init: Callable[[optax.GradientTransformation, int], Any],
+    init: Callable[[Any, int], Any],
     step: Callable[..., Any],
-    batches: Sequence[Any] | Callable[[int], Iterable[Any]],
-    evaluate: Callable[[Any], Any],
+    batches: Iterable[Any] | Callable[[int], Iterable[Any]] | None,
+    evaluate: Callable[..., Any],
     *,
-    optimizer: FromRate,
-    methods: Mapping[str, FromRate],
-    rates: Sequence[float],
+    optimizer: Optimizer,
+    methods: Mapping[str, Optimizer] | None = None,
+    rates: Sequence[float] | None = None,
+    papers: bool = False,
+    examples: Any = None,
+    higher_is_better: bool = False,
+    network: Network | None = None,
+    compute: float | None = None,
     workers: Workers | None = None,
     steps: int | None = None,
     seeds: int = 3,
@@ -40,52 +46,63 @@ def compare(
 
     Two baselines run first: your `optimizer` on one worker, and after an all-reduce. A
     method's *share* is the part of the all-reduce's gain over one worker that it keeps.
-    All runs of a seed have the same start and the same batches. A run that diverges
-    becomes a row of the table, and Ctrl-C returns the runs that have finished. Progress
-    goes to `sys.stderr`. :doc:`/compare` has whole programs in linen and nnx.
+    All runs of a seed have the same start and the same batches. A run that diverges or
+    fails becomes a row of the table, and Ctrl-C returns the runs that have ended.
+    Progress goes to `sys.stderr`. :doc:`/compare` has whole programs.
 
     Args:
-      init: `init(tx, seed)` returns the arguments of `step` before its batch, for the
-        optax transformation `tx`: a Flax `TrainState`, or a tuple that begins with
-        `model, optimizer` of nnx, or with `params, opt_state`.
-      step: Your training step for one worker, which takes these arguments and a batch.
-        It must not average gradients. With an `nnx.Optimizer`, it changes its arguments
-        in place. Otherwise, it returns their new values, and after them anything else.
-        Each worker gets its own PRNG keys, as from `Workers.replicate`.
-      batches: A list of batches, or a function from a seed to an iterable of them,
-        which must be the same for the same seed. A batch is a pytree of arrays
-        `[examples, ...]`, of which each of n workers gets a consecutive part. One
-        worker alone gets every n-th example.
-      evaluate: Returns the held-out loss of one model, as `Workers.model` gives it: the
-        `TrainState`, the nnx model, or the parameters.
-      optimizer: A function from a learning rate to your ordinary optimizer, such as
-        `optax.adamw`.
-      methods: By name, functions from a learning rate to an algorithm, such as those
-        of `dj.comparison.recommended`.
-      rates: The learning rates. Each has its own baselines.
-      workers: The workers. The default is `dj.Workers(8)`.
-      steps: Number of steps in a run. The default is the length of a list of batches.
+      init: `init(tx, seed)` returns the state: the first argument of `step`, or a tuple
+        of its first arguments. These are any pytrees, in which all optimizers are built
+        from the optax transformation `tx`. Each worker gets a copy, with its own PRNG
+        keys, as from `Workers.replicate`.
+      step: Your training step for one worker, which JAX can trace, and which does not
+        average gradients. It takes the state, and then a batch, or the items of a batch
+        that is a tuple. A further parameter named `tx` gets `tx`, and one named `key`
+        or `rng` a new PRNG key. It returns the new value of each argument of the state,
+        except for objects that it changes in place. Other results are ignored.
+      batches: An iterable of batches, or a function from a seed to one, or None for a
+        step that gathers its own data. A batch is a pytree of arrays `[examples, ...]`,
+        of which each of n workers gets a consecutive part. One worker alone gets every
+        n-th example. A stream is read once, into a temporary file.
+      evaluate: Returns the held-out loss. It gets as many of the state's arguments as
+        it requires, with the parameters of `dj.eval_params`, the workers' mean of other
+        real numbers, and None in place of the states of `tx`.
+      optimizer: The optax optimizer of your all-reduce. With `rates`, a function from a
+        learning rate to it, such as `optax.adamw`. For several optimizers with
+        different settings, pass a tuple or a dictionary; `tx` then has that form, too.
+      methods: Algorithms by name, in the same form as `optimizer`. The default is
+        `dj.comparison.recommended` with the ratios 30 and 200.
+      rates: Learning rates to try. The table shows each method at its best one.
+      papers: Whether to add DeTAG, DEF-A, D-GraB, APAM, and Multi-Level Local SGD.
+      examples: The whole training set, in the form of a batch, for D-GraB.
+      higher_is_better: Whether `evaluate` returns a score, such as an accuracy.
+      network: A `dj.planning.Network`. With it, the comparison also shows the time to
+        the all-reduce's loss, and names one call.
+      compute: With `network`, the seconds that one worker computes per step.
+      workers: The workers. The default is eight, or as many as `network` has.
+      steps: Number of steps in a run. The default is the length of `batches`.
       seeds: Number of seeds, which count from 0.
       evaluations: Number of points on a curve, at most.
 
     Returns:
-      The runs, with their table and their plot.
+      The runs, with their tables and their plot.
 
     Raises:
-      TypeError, ValueError: If an argument is invalid. Each method's step is traced
-        before the first run, so that its errors cost no training.
+      TypeError, ValueError: If an argument is invalid, or if the step does not train
+        with `tx`. All batches are checked, and each method's step is traced, before the
+        first run.
 
     Example:
       >>> import decentral_jax as dj, jax, numpy as np, optax
       >>> def init(tx, seed):
       ...     params = jax.numpy.ones(20)
-      ...     return params, tx.init(params), jax.tree_util.Partial(tx.update)
-      >>> def step(params, opt_state, update, batch):  # the loss is a squared distance
-      ...     updates, opt_state = update(params - batch.mean(0), opt_state, params)
-      ...     return params + updates, opt_state, update
+      ...     return params, tx.init(params)
+      >>> def step(params, opt_state, batch, tx):  # the loss is a squared distance
+      ...     updates, opt_state = tx.update(params - batch.mean(0), opt_state, params)
+      ...     return params + updates, opt_state
       >>> noise = np.random.default_rng(0).standard_normal((50, 4, 20), np.float32)
       >>> result = dj.compare(
-      ...     init, step, list(noise), lambda params: params @ params,
+      ...     init, step, noise, lambda params: params @ params,
       ...     workers=dj.Workers(4), optimizer=optax.sgd, rates=[0.2],
       ...     methods={"local": lambda rate: dj.local_sgd(rate, period=5)}, seeds=1,
       ... )  # doctest: +ELLIPSIS
@@ -95,118 +112,58 @@ def compare(
       local        0.2  ...   100%              24
       ...
     """
-    program = _checked_program(init, step, batches, evaluate)
-    workers = Workers(8) if workers is None else check_workers(workers)
-    steps = _checked_steps(steps, batches)
+    program = _checked_program(init, step, evaluate)
+    link = _checked_link(network, compute)
+    workers = _checked_workers(workers, network)
     seeds = check_int("seeds", seeds, minimum=1)
-    points = min(check_int("evaluations", evaluations, minimum=1), steps)
-    evaluated = [steps * point // points for point in range(1, points + 1)]
-    _check_methods(methods)
-    trainers = {}
-    for rate in _checked_rates(rates):
-        plain = _built("optimizer", optimizer, rate)
-        averaged = all_reduce_sgd(plain, axis_name=workers.axis_name)
-        built = {x: _built(f"methods[{x!r}]", methods[x], rate) for x in methods}
-        for name, tx in ({ALONE: plain, ALL_REDUCE: averaged} | built).items():
-            trainers[name, rate] = Trainer(program, tx, workers, steps, name == ALONE)
+    evaluations = check_int("evaluations", evaluations, minimum=1)
+    check_bool("higher_is_better", higher_is_better)
+    if not check_bool("papers", papers) and examples is not None:
+        raise ValueError(
+            "examples are only for D-GraB: pass papers=True, or leave them out."
+        )
+    checked_rates = _checked_rates(rates)
+    n = workers.num_workers
+    required = _methods.baselines(optimizer, workers)
+    if methods is not None:
+        required |= _methods.own_methods(methods)
+    optimizers = _checked_optimizers(required, checked_rates[0])
+    rows: dict[str, Method | str] = dict(required)
+    if methods is None:
+        rows |= _methods.recommended_on(
+            optimizer, n, workers.axis_name, _methods.RATIOS
+        )
 
-    runs, total = [], len(trainers) * seeds
+    schedule = Schedule(checked_rates, link)
     try:
-        for run in _runs(trainers, seeds, evaluated):
-            runs.append(run)
+        by_seed = read_batches(batches, steps, seeds, n)
+        batch = by_seed[0][0]
+        if examples is not None:
+            check_examples(examples, batch)
+        found = [*surveys(program, optimizers, part_of(batch, n), workers, seeds)]
+        task = Task(program, workers, by_seed, examples, found)
+        if papers:
+            added = paper_methods(optimizer, workers, found[0], batch, examples)
+            rows |= {name: x for name, x in added.items() if name not in rows}
+        schedule.prepare(task, rows, optional=rows.keys() - required.keys())
+        points = min(evaluations, task.steps)
+        schedule.run(seeds, [task.steps * k // points for k in range(1, points + 1)])
     except KeyboardInterrupt:
         print(file=sys.stderr)
-    comparison = Comparison(tuple(runs), is_complete=len(runs) == total)
+    # Ctrl-C may still be on its way from the last step, or may come again.
+    while True:
+        with contextlib.suppress(KeyboardInterrupt):
+            return _printed(schedule, higher_is_better)
+
+
+@uninterrupted
+def _printed(schedule: Schedule, higher_is_better: bool) -> Comparison:
+    comparison = schedule.result(higher_is_better)
     print(comparison)
     return comparison
 
 
-def recommended(optimizer: FromRate, num_workers: int = 8) -> dict[str, FromRate]:
-    """Returns two calls of :doc:`/choosing`, as `methods` for `dj.compare`.
-
-    "DeTAG" is `dj.detag` on a ring, with `local_steps=2`. "send_less" is `dj.send_less`
-    with `ratio=30` and `outer="mean"`. Add your own to the dictionary.
-
-    Args:
-      optimizer: A function from a learning rate to each worker's optimizer. In place of
-        Adam or AdamW, take `dj.worker_adamw`; SGD stays as it is.
-      num_workers: Number of workers.
-
-    Example:
-      >>> import decentral_jax as dj, functools
-      >>> adamw = functools.partial(dj.worker_adamw, num_workers=8)
-      >>> list(dj.comparison.recommended(adamw))
-      ['DeTAG', 'send_less']
-    """
-    local = functools.partial(_built, "optimizer", optimizer)
-    graph = topology.ring(check_int("num_workers", num_workers, minimum=1))
-    return {
-        "DeTAG": lambda rate: detag(local(rate), graph, local_steps=2),
-        "send_less": lambda rate: send_less(
-            local(rate), ratio=30, num_steps=None, outer="mean"
-        ),
-    }
-
-
-def _runs(
-    trainers: dict[tuple[str, float], Trainer], seeds: int, evaluated: list[int]
-) -> Iterator[Run]:
-    """Counts the bytes of each method, and then trains. It empties `trainers`."""
-    progress = _Progress(len(trainers) * seeds, evaluated[-1])
-    sent = {}
-    for (name, _), trainer in trainers.items():
-        if name not in sent:
-            progress.show(f"tracing {name}")
-            sent[name] = _bytes_by_axis(name, trainer.costs)
-    next(iter(trainers.values())).check_evaluation()
-    for name, rate in list(trainers):
-        trainer = trainers.pop((name, rate))  # Its compiled programs end with it.
-        for seed in range(seeds):
-            report = progress.begin(f"{name}, rate {rate:g}, seed {seed}")
-            curve = trainer.curve(seed, evaluated, report)
-            yield Run(name, rate, seed, curve, sent[name])
-
-
-def _bytes_by_axis(
-    name: str, costs: Callable[[], list[CommunicationCost]]
-) -> dict[str, float]:
-    try:
-        return CommunicationCosts(tuple(costs()), period=None).bytes_by_axis
-    except Exception as error:
-        error.add_note(f"dj.compare was trying the step with {name!r}.")
-        raise
-
-
-class _Progress:
-    """One line for each run. On a terminal, it also shows the run's steps."""
-
-    def __init__(self, runs: int, steps: int):
-        self._runs = runs
-        self._steps = steps
-        self._begun = 0
-        self._start = time.monotonic()
-
-    def show(self, text: str, stays: bool = False) -> None:
-        """Writes a line, which the next one replaces unless it stays."""
-        line = f"[{time.monotonic() - self._start:4.0f} s] {text}"
-        if sys.stderr.isatty():
-            print(f"\r\x1b[K{line}", end="\n" * stays, file=sys.stderr, flush=True)
-        elif stays:
-            print(line, file=sys.stderr, flush=True)
-
-    def begin(self, name: str) -> Callable[[int, float], None]:
-        """Announces a run, and returns the function that takes its evaluations."""
-        self._begun += 1
-        title = f"run {self._begun} of {self._runs}: {name}"
-        self.show(title)
-        return functools.partial(self._report, title)
-
-    def _report(self, title: str, step: int, loss: float) -> None:
-        has_ended = step == self._steps or not math.isfinite(loss)
-        self.show(f"{title}: loss {loss:.4g} after {step} steps", stays=has_ended)
-
-
-def _checked_program(init: Any, step: Any, batches: Any, evaluate: Any) -> Program:
+def _checked_program(init: Any, step: Any, evaluate: Any) -> Program:
     functions = {"init(tx, seed)": init, "step": step, "evaluate(model)": evaluate}
     for name, function in functions.items():
         if not callable(function):
@@ -214,42 +171,53 @@ def _checked_program(init: Any, step: Any, batches: Any, evaluate: Any) -> Progr
                 f"{name} must be a function, got a {type(function).__name__}: call "
                 "dj.compare(init, step, batches, evaluate, ...)."
             )
-    if callable(batches):
-        return Program(init, step, cast(Any, batches), evaluate)
-    if not isinstance(batches, Sequence):
+    return Program(init, step, evaluate)
+
+
+def _checked_optimizers(methods: Mapping[str, Method], rate: Rate) -> Any:
+    """Returns the user's optimizers, of which each method must have as many."""
+    optimizers = methods[_methods.ALONE](rate)
+    expected = _methods.each(lambda _: "tx", optimizers)
+    for name, method in methods.items():
+        if (found := _methods.each(lambda _: "tx", method(rate))) != expected:
+            raise TypeError(
+                f"methods[{name!r}] must have the form of optimizer, {expected!r}, got "
+                f"{found!r}: pass one algorithm for each optimizer."
+            )
+    return optimizers
+
+
+def _checked_link(network: Any, compute: Any) -> tuple[Network, float] | None:
+    if network is None and compute is None:
+        return None
+    if not isinstance(network, Network):
         raise TypeError(
-            "batches must be a list or a function, because every run reads them again, "
-            f"got a {type(batches).__name__}: pass a list of the batches, or a "
-            "function from a seed to an iterator over them."
+            f"network must be a dj.planning.Network, got {network!r}: pass, for "
+            "example, dj.planning.Network(bandwidth=125e6, num_workers=8)."
         )
-    return Program(init, step, lambda seed: batches, evaluate)
-
-
-def _checked_steps(steps: int | None, batches: Any) -> int:
-    if steps is None and callable(batches):
+    if compute is None:
         raise TypeError(
-            "steps is needed if batches is a function: pass the length of a run."
+            "compute is needed with network: pass the seconds that one worker computes "
+            "per step."
         )
-    steps = check_int("steps", len(batches) if steps is None else steps, minimum=1)
-    if not callable(batches):
-        check_enough_batches(len(batches), steps)
-    return steps
+    return network, float(check_interval("compute", compute, 0.0, math.inf, "left"))
 
 
-def _check_methods(methods: Any) -> None:
-    if not isinstance(methods, Mapping) or not all(isinstance(x, str) for x in methods):
-        raise TypeError(
-            f"methods must map names to functions, got {methods!r}: pass, for example, "
-            '{"local": lambda rate: dj.local_sgd(rate, period=4)}.'
-        )
-    if taken := sorted({ALONE, ALL_REDUCE} & methods.keys()):
+def _checked_workers(workers: Any, network: Network | None) -> Workers:
+    if workers is None:
+        return Workers(8 if network is None else network.num_workers)
+    n = check_workers(workers).num_workers
+    if network is not None and network.num_workers != n:
         raise ValueError(
-            f"methods must not have the name {taken[0]!r}, which is that of a baseline "
-            "that always runs: leave that method out, or rename it."
+            f"network must have the {n} workers of the comparison, got "
+            f"{network.num_workers}: pass num_workers={n}, or leave out workers."
         )
+    return workers
 
 
-def _checked_rates(rates: Any) -> list[float]:
+def _checked_rates(rates: Any) -> list[Rate]:
+    if rates is None:
+        return [None]
     if isinstance(rates, str) or not isinstance(rates, Iterable) or not np.size(rates):
         raise TypeError(
             f"rates must be a list of learning rates, got {rates!r}: pass, for "
@@ -257,16 +225,3 @@ def _checked_rates(rates: Any) -> list[float]:
         )
     checked = [float(check_interval("rates", x, 0.0, math.inf, "left")) for x in rates]
     return list(dict.fromkeys(checked))
-
-
-def _built(name: str, from_rate: Any, rate: float) -> optax.GradientTransformation:
-    """Returns the transformation of an argument, for one learning rate."""
-    if not callable(from_rate):
-        raise TypeError(
-            f"{name} must be a function of the learning rate, got a "
-            f"{type(from_rate).__name__}: write lambda rate: before it, and use rate "
-            "in it."
-        )
-    tx: Any = from_rate(rate)
-    check_optimizer(f"the result of {name}", tx)
-    return tx

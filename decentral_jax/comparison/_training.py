@@ -1,183 +1,229 @@
-"""One run of a user's program: the conventions of its state, its step, and its data."""
+"""The runs of one algorithm, on the workers that it needs."""
 
 import dataclasses
+import functools
 import itertools
 import math
-from collections.abc import Callable, Iterable, Iterator
+import operator
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
-import optax
 
-from decentral_jax._core.nnx import is_optimizer
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._core.ties import tied, tied_like, untied
 from decentral_jax.communication import CommunicationCost
+from decentral_jax.comparison._data import part_of
+from decentral_jax.comparison._methods import Method, Transformations, each
+from decentral_jax.comparison._program import Carry, Program, Started
+from decentral_jax.comparison._state import Arrays
+from decentral_jax.comparison._survey import Survey
+from decentral_jax.comparison._tx import tx_for
+from decentral_jax.data import ordered_batches
+from decentral_jax.evaluation import evaluated
 from decentral_jax.traffic import costs_of_step
+from decentral_jax.transforms import AsynchronousState
+from decentral_jax.transforms._base._checked import states_in
 from decentral_jax.workers import Workers
-
-State = tuple[Any, ...]  # the arguments of the user's step before the batch
 
 
 @dataclasses.dataclass(frozen=True)
-class Program:
-    """The user's functions; `dj.compare` describes them."""
+class Task:
+    """What all runs of a comparison share."""
 
-    init: Callable[[optax.GradientTransformation, int], Any]
-    step: Callable[..., Any]
-    batches: Callable[[int], Iterable[PyTree]]
-    evaluate: Callable[[Any], Any]
+    program: Program
+    workers: Workers
+    batches: Sequence[Sequence[PyTree]]  # by seed
+    examples: PyTree
+    surveys: Sequence[Survey]  # by seed
 
-    def start(self, tx: optax.GradientTransformation, seed: int) -> State:
-        """Returns one worker's first state."""
-        state = self.init(tx, seed)
-        if hasattr(state, "params") and hasattr(state, "opt_state"):
-            return (state,)
-        if type(state) is not tuple or len(state) < 2:
-            raise TypeError(
-                "init must return a TrainState, (model, optimizer), or (params, "
-                f"opt_state), got a {type(state).__name__}: return the arguments that "
-                "step takes before its batch."
-            )
-        return state
+    @property
+    def steps(self) -> int:
+        return len(self.batches[0])
 
-    def next_state(self, state: State, batch: PyTree) -> State:
-        """Takes one worker's step."""
-        old = jax.tree.structure(state)
-        result = self.step(*state, batch)
-        if any(map(is_optimizer, state)):
-            return state
-        new = (result if type(result) is tuple else (result,))[: len(state)]
-        if jax.tree.structure(new) != old:
-            raise TypeError(
-                "step must return the new state first, as init returns it, got "
-                f"{jax.tree.map(lambda _: '*', result)}: pass a function that returns "
-                "the state, and after it anything else."
-            )
-        return new
-
-    def loss(self, model: Any) -> float:
-        """Evaluates one model."""
-        loss = self.evaluate(model)
-        is_array = isinstance(loss, jax.Array | np.ndarray | np.generic)
-        if not (loss.shape == () if is_array else isinstance(loss, int | float)):
-            raise TypeError(
-                "evaluate must return one number, got the shapes "
-                f"{jax.tree.map(np.shape, loss)}: return the mean held-out loss."
-            )
-        return float(loss)
-
-    def first_batches(self, seed: int, steps: int, parts: int) -> Iterator[PyTree]:
-        """Yields `steps` batches, each of which can be divided into `parts`."""
-        count = 0
-        for batch in itertools.islice(self.batches(seed), steps):
-            shapes = [np.shape(x) for x in jax.tree.leaves(batch)]
-            sizes = {shape[0] if shape else 0 for shape in shapes}
-            if len(sizes) != 1 or min(sizes) % parts or not min(sizes):
-                raise ValueError(
-                    f"a batch must hold arrays [examples, ...] for all {parts} "
-                    f"workers, got the shapes {shapes} in batch {count}: give all its "
-                    f"arrays the same multiple of {parts} examples."
-                )
-            count += 1
-            yield batch
-        check_enough_batches(count, steps)
-
-
-def check_enough_batches(count: int, steps: int) -> None:
-    """Checks that there is a batch for each step."""
-    if count < steps:
-        raise ValueError(
-            f"batches must have steps={steps} batches, got {count}: repeat the data, "
-            "or pass fewer steps."
-        )
+    @property
+    def part(self) -> PyTree:
+        """One worker's part of a batch."""
+        return part_of(self.batches[0][0], self.workers.num_workers)
 
 
 class Trainer:
-    """Trains with one transformation, for which all seeds share a compiled step.
+    """Trains with one algorithm. Seeds with the same program share a compiled step.
 
-    With `alone`, there is only one of the workers. Its axes keep their names, so that
-    the step may still average over them.
+    `workers` are as many as the task's, or a single one.
     """
 
     def __init__(
         self,
-        program: Program,
-        tx: optax.GradientTransformation,
+        task: Task,
+        method: Method,
+        algorithms: Transformations,
         workers: Workers,
-        steps: int,
-        alone: bool,
     ):
-        self._program = program
-        self._tx = tx
-        self._steps = steps
-        self._parts = workers.num_workers
-        self._structures: dict[str, Any] = {}
-        self._workers = _one_of(workers) if alone else workers
-        self._step = self._workers.spmd(
-            program.next_state, donate_argnums=0, in_place=False, batch_argnames="batch"
-        )
+        self._task = task
+        self.method = method
+        self.workers = workers
+        passes_params = all(x.passes_params for x in task.surveys)
+        self._tx = each(lambda x: tx_for(x, keeps_params=not passes_params), algorithms)
+        self._compiled: dict[str, tuple[Any, Any]] = {}
+        self.has_master = False  # It is known after the first `init`.
 
-    def costs(self) -> list[CommunicationCost]:
-        """Returns what a worker sends in each step, without training."""
-        batch = next(self._program.first_batches(0, 1, self._parts))
-        part = jax.tree.map(lambda x: x[:: self._parts], batch)
-        state = self._program.start(self._tx, 0)
-        layout = self._workers.sizes, self._workers.inner
+    @property
+    def calls_per_step(self) -> int:
+        """How often the user's step runs for the gradients of one all-reduce's step."""
+        if self.has_master and not self.method.has_all_ticks:
+            return self.workers.num_workers
+        return 2 if self.method.orders_examples else 1
 
-        def step(state: State, batch: PyTree) -> State:
-            new = self._program.next_state(tied(state), batch)
-            return untied(new, only_modules=True)
+    def costs(self, device: Any = None) -> list[CommunicationCost]:
+        """Returns what a worker sends in each call of the step, without training."""
+        started, part = self._started(0), self._task.part
+        if self.method.orders_examples:
+            part = part_of(part, 2)
+        step = functools.partial(_step, started, self._task.surveys[0])
+        calls = self._task.steps * self.calls_per_step
+        layout = self.workers.sizes, self.workers.inner
+        return costs_of_step(step, started.start, part, calls, *layout, device)
 
-        state = untied(state, only_modules=True)
-        return costs_of_step(step, state, part, self._steps, *layout)
-
-    def curve(
-        self, seed: int, evaluated: Iterable[int], report: Callable[[int, float], None]
-    ) -> dict[int, float]:
-        """Returns the loss after some steps, up to the first one that is not finite."""
-        state, curve, due = self._start(seed), {}, set(evaluated)
-        for count, batch in enumerate(self._batches(seed), start=1):
-            state = self._step(state, batch)
-            if count in due:
-                curve[count] = self._loss(state)
-                report(count, curve[count])
-                if not math.isfinite(curve[count]):
-                    break
-        return curve
+    def check(self) -> None:
+        """Traces what a run compiles, so that an error there costs no training."""
+        started = self._started(0)
+        carry = self._replicated(started)
+        step, model = self._functions(started, 0)
+        step.trace(carry, next(self._batches(started, 0, lambda: carry)))
+        model.trace(carry.arrays)
 
     def check_evaluation(self) -> None:
-        """Evaluates a first model, so that an error there costs no training."""
-        self._loss(self._start(0))
+        """Evaluates a first model."""
+        started = self._started(0)
+        self._loss(started, 0, self._replicated(started))
 
-    def _loss(self, state: State) -> float:
-        return self._program.loss(self._workers.model(*state[1::-1]))
+    def curve(self, seed: int, due: Collection[int]) -> Iterator[tuple[int, float]]:
+        """Yields the loss after some steps, up to the first one that is not finite."""
+        started = self._started(seed)
+        carry = self._replicated(started)
+        step, _ = self._functions(started, seed)
+        batches = self._batches(started, seed, lambda: carry)
+        for count in range(1, self._task.steps + 1):
+            for batch in itertools.islice(batches, self.calls_per_step):
+                carry = step(carry, batch)
+            if count in due:
+                loss = self._loss(started, seed, carry)
+                yield count, loss
+                if not math.isfinite(loss):
+                    return
 
-    def _start(self, seed: int) -> State:
-        """Returns the first state of all workers."""
-        start = self._program.start(self._tx, seed)
-        leaves, structure = jax.tree.flatten(start)
-        # A new `functools.partial` or bound method in a model equals no earlier one, so
-        # each seed would compile again. Structures that print alike count as the same.
-        structure = self._structures.setdefault(str(structure), structure)
-        return self._workers.replicate(tied_like(structure.unflatten(leaves), start))
+    def _started(self, seed: int) -> Started:
+        task = self._task
+        counters = task.surveys[seed].counters
+        started = Started(task.program, self._tx, seed, task.part, counters)
+        states = started.skeleton.optimizers
+        self.has_master = bool(states_in(states, AsynchronousState))
+        return started
 
-    def _batches(self, seed: int) -> Iterator[PyTree]:
-        """Yields the batches. One worker gets every n-th example, from all parts."""
-        stride = self._parts // self._workers.num_workers
-        batches = self._program.first_batches(seed, self._steps, self._parts)
-        for count, batch in enumerate(batches):
-            rows = slice(count % stride, None, stride)
-            yield jax.tree.map(lambda x, rows=rows: x[rows], batch)
+    def _replicated(self, started: Started) -> Carry:
+        # The names in the state tell `replicate` which arrays are keys.
+        named = started.skeleton.tree(started.start.arrays), started.start.key
+        leaves = jax.tree.leaves(self.workers.replicate(named))
+        return jax.tree.structure(started.start).unflatten(leaves)
+
+    def _functions(self, started: Started, seed: int) -> tuple[Any, Any]:
+        """Returns `_step` and `_model` of all workers."""
+        survey = self._task.surveys[seed]
+        if survey.fingerprint not in self._compiled:
+
+            def step(carry: Carry, batch: PyTree) -> Carry:
+                return _step(started, survey, carry, batch)
+
+            self._compiled[survey.fingerprint] = (
+                self.workers.spmd(step, donate_argnums=0, batch_argnames="batch"),
+                self.workers.spmd(lambda arrays: _model(started, survey, arrays)),
+            )
+        return self._compiled[survey.fingerprint]
+
+    def _loss(self, started: Started, seed: int, carry: Carry) -> float:
+        _, model = self._functions(started, seed)
+        arrays, are_finite = model(carry.arrays)
+        # Many metrics refuse NaN, and an accuracy would hide it.
+        if not self.workers.gather(are_finite).all():
+            return math.nan
+        return started.loss(self.workers.model((), arrays))
+
+    def _batches(
+        self, started: Started, seed: int, present: Callable[[], Carry]
+    ) -> Iterator[PyTree]:
+        """Yields the batch of each call of the step."""
+        if self.method.orders_examples:
+            yield from self._ordered(started, seed, present)
+            return
+        parts = self._task.workers.num_workers // self.workers.num_workers
+        for count, batch in enumerate(self._task.batches[seed]):
+            yield from [part_of(batch, parts, count)] * self.calls_per_step
+
+    def _ordered(
+        self, started: Started, seed: int, present: Callable[[], Carry]
+    ) -> Iterator[PyTree]:
+        """Yields microbatches in the order of the one optimizer."""
+        [position] = started.skeleton.optimizers
+        leaves, structure = jax.tree.flatten(self._task.part)
+        examples = [*map(np.asarray, jax.tree.leaves(self._task.examples))]
+        axes = len(self.workers.shape) + 1
+        for _ in range(self._task.steps):  # epochs, at most
+            state = started.skeleton.optimizer(position, present().arrays).opt_state
+            pairs = ordered_batches(
+                examples, self.workers, len(leaves[0]), state, seed=seed
+            )
+            for arrays in itertools.chain.from_iterable(pairs):
+                yield structure.unflatten(
+                    x.reshape(-1, *x.shape[axes:]) for x in arrays
+                )
 
 
-def _one_of(workers: Workers) -> Workers:
-    """Returns a single worker with the same axes, on devices of this process."""
-    devices = workers.mesh.local_devices[: math.prod(workers.inner.values())]
-    return Workers(
-        dict.fromkeys(workers.sizes, 1),
-        devices,
-        inner=workers.inner,
-        explicit=bool(workers.mesh.explicit_axes),
-    )
+def rearranged(workers: Workers, sizes: Mapping[str, int] | int) -> Workers:
+    """Returns workers with other axes, on the same devices."""
+    devices = list(workers.mesh.devices.flat)
+    if not isinstance(sizes, int) and math.prod(sizes.values()) == 1:
+        devices = workers.mesh.local_devices[: math.prod(workers.inner.values())]
+    explicit = bool(workers.mesh.explicit_axes)
+    return Workers(sizes, devices, inner=workers.inner, explicit=explicit)
+
+
+def _step(started: Started, survey: Survey, carry: Carry, batch: PyTree) -> Carry:
+    """Takes a step. An optimizer's copy of the parameters first gets their values."""
+    arrays = list(carry.arrays)
+    for position, trained in survey.optimizers.items():
+        if started.skeleton.optimizers[position].params is not None:
+            arrays[position] = leaves = list(arrays[position])
+            for k, i in enumerate(trained.positions):
+                if i is not None:
+                    leaves[k] = arrays[i].astype(leaves[k].dtype)
+    return started.step(carry._replace(arrays=arrays), batch)
+
+
+def _model(started: Started, survey: Survey, arrays: Arrays) -> tuple[Arrays, Any]:
+    """Returns a worker's arrays to evaluate, and whether its parameters are finite.
+
+    An algorithm may keep the model to evaluate in its state. Those states become None.
+    """
+    model, is_finite = list(arrays), jnp.asarray(True)
+    for position, trained in survey.optimizers.items():
+        state = started.skeleton.optimizer(position, arrays)
+        params = [
+            jnp.zeros_like(like) if i is None else arrays[i]
+            for i, like in zip(trained.positions, trained.params, strict=True)
+        ]
+        tree = state.structure.unflatten(params)
+        hidden = jax.tree.leaves(evaluated(state.opt_state, tree))
+        if not trained.is_traceable and any(map(operator.is_not, hidden, params)):
+            raise ValueError(
+                "this algorithm keeps its own model to evaluate, but the state has no "
+                f"place for the parameters of {started.skeleton.name(position)}: keep "
+                "them in the state as the arrays that tx.init gets."
+            )
+        model[position] = None
+        for i, x in zip(trained.positions, hidden, strict=True):
+            if i is not None:
+                model[i] = x.astype(arrays[i].dtype)
+                is_finite &= jnp.isfinite(x).all()
+    return model, is_finite

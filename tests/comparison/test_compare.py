@@ -3,6 +3,7 @@
 import functools
 import math
 import re
+import signal
 
 import jax
 import jax.numpy as jnp
@@ -13,47 +14,18 @@ from flax import linen, nnx
 from flax.training.train_state import TrainState
 
 import decentral_jax as dj
+from tests.support.comparisons import (
+    LOCAL,
+    RATE,
+    STEPS,
+    batches,
+    by_hand,
+    compare,
+    init,
+    step,
+)
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
-STEPS, RATE = 12, 0.25
-LOCAL = {"local": lambda rate: dj.local_sgd(rate, period=4)}
-
-
-def batches(seed):
-    return np.random.default_rng(seed).standard_normal((STEPS, 8, 50), np.float32)
-
-
-def init(tx, seed):
-    params = jnp.full(50, 1.0 + seed)
-    return params, tx.init(params), jax.tree_util.Partial(tx.update)
-
-
-def step(params, opt_state, update, batch):  # The loss is half a squared distance.
-    updates, opt_state = update(params - batch.mean(0), opt_state, params)
-    return params + updates, opt_state, update, "anything else"
-
-
-def compare(**changed):
-    arguments = {
-        "init": init,
-        "step": step,
-        "batches": batches,
-        "evaluate": lambda params: params @ params,
-        "workers": dj.Workers(4),
-        "optimizer": optax.sgd,
-        "methods": LOCAL,
-        "rates": [RATE],
-        "steps": STEPS,
-        "seeds": 2,
-    }
-    return dj.compare(**arguments | changed)
-
-
-def by_hand(seed, rate, rows=lambda count: slice(None), steps=STEPS):
-    x = np.full(50, 1.0 + seed)
-    for count, batch in enumerate(batches(seed)[:steps]):
-        x -= rate * (x - batch[rows(count)].mean(0))
-    return x @ x
 
 
 @pytest.mark.quick
@@ -72,7 +44,7 @@ def test_it_has_the_losses_of_loops_by_hand(capsys):
     assert sent == {"one worker": 0, "all-reduce": 300, "local": 75}
     printed = capsys.readouterr()
     assert printed.out == f"{result}\n"
-    assert re.search(r"\nlocal +0.25 +[\d.]+ ± [\d.]+ +100% +75\n", printed.out)
+    assert re.search(r"\nlocal +0.25 +[\d.]+ ± [\d.]+ +100% ± 0% +75\n", printed.out)
     assert "run 12 of 12: local, rate 0.5, seed 1" in printed.err
 
 
@@ -116,22 +88,6 @@ def test_it_says_where_a_share_means_nothing(changed, reason):
     assert "%" not in str(result)
 
 
-@pytest.mark.quick
-@pytest.mark.parametrize(
-    ("alone", "share"), [((3.0, 3.2), 0.25), ((2.0, 4.2), None), ((0.9, 0.9), None)]
-)
-def test_a_share_needs_a_gain_beyond_the_spread(alone, share):
-    losses = {"one worker": alone, "all-reduce": (0.7, 1.5), "ours": (2.5, 2.7)}
-    runs = [
-        dj.comparison.Run(name, 0.1, seed, {1: loss}, {})
-        for name in losses
-        for seed, loss in enumerate(losses[name])
-    ]
-    assert dj.comparison.Comparison(tuple(runs)).share("ours", 0.1) == pytest.approx(
-        share
-    )
-
-
 @pytest.mark.parametrize("finished", [0, 1, 5])
 def test_ctrl_c_keeps_the_finished_runs(finished, capsys):
     answers = iter(range(1 + finished))  # The first is a check before the runs.
@@ -146,6 +102,84 @@ def test_ctrl_c_keeps_the_finished_runs(finished, capsys):
     assert f"Interrupted after {finished} run" in capsys.readouterr().out
     if finished == 5:  # One seed of the method meets the same seed of the baselines.
         assert result.share("local", RATE) == pytest.approx(1, 1e-3)
+
+
+@pytest.mark.parametrize("moment", ["last evaluation", "printing"])
+def test_a_late_ctrl_c_loses_nothing(moment, monkeypatch, capsys):
+    """The library delays a signal that comes right after a step."""
+    calls, show = [], dj.comparison.Comparison.__str__
+
+    def evaluate(params):
+        calls.append(None)
+        if moment == "last evaluation" and len(calls) == 3:
+            signal.raise_signal(signal.SIGINT)
+        return params @ params
+
+    def interrupted(result):
+        monkeypatch.setattr(dj.comparison.Comparison, "__str__", show)
+        raise KeyboardInterrupt
+
+    if moment == "printing":
+        monkeypatch.setattr(dj.comparison.Comparison, "__str__", interrupted)
+    result = compare(evaluate=evaluate, evaluations=1, methods={}, seeds=1)
+    assert (len(result.runs), result.is_complete) == (2, True)
+    assert capsys.readouterr().out == f"{result}\n"
+
+
+def test_a_model_that_is_not_finite_is_never_evaluated():
+    def evaluate(params):
+        return np.abs(np.asarray_chkfinite(params)).max()
+
+    result = compare(evaluate=evaluate, rates=[RATE, 1e30], methods={}, seeds=1)
+    assert [math.isfinite(run.loss) for run in result.runs] == [1, 1, 0, 0]
+    assert not any(run.error for run in result.runs)
+    assert "Diverged: one worker at 1e+30, all-reduce at 1e+30." in str(result)
+
+
+def test_an_error_ends_only_its_run(capsys):
+    answers = iter([1, 1, 1, 1, 1, 0, 1])
+
+    def evaluate(params):
+        return float(params @ params) / next(answers)
+
+    result = compare(evaluate=evaluate, evaluations=1)
+    assert result.is_complete
+    assert [bool(run.error) for run in result.runs] == [0, 0, 0, 0, 1, 0]
+    assert result.losses("local")[1] == pytest.approx(by_hand(1, RATE), 1e-4)
+    assert "failed in 1 of 2" in str(result)
+    assert "A run of local failed with ZeroDivisionError" in str(result)
+    assert "in evaluate" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("form", ["function", "iterator"])
+def test_all_runs_of_a_seed_read_the_same_part_of_a_stream(form):
+    def refilled():  # as a loader that reuses its buffer
+        buffer = np.empty((8, 50), np.float32)
+        for batch in *batches(0), *batches(1):
+            buffer[:] = batch
+            yield buffer
+
+    stream = refilled()
+    given, seeds = ((lambda seed: stream), 2) if form == "function" else (stream, 1)
+    result = compare(batches=given, seeds=seeds)
+    for name in "all-reduce", "local":
+        expected = [by_hand(seed, RATE) for seed in range(seeds)]
+        assert result.losses(name) == pytest.approx(expected, 1e-4)
+
+
+def test_a_built_optimizer_needs_no_rates():
+    methods = {"local": dj.local_sgd(RATE, period=4)}
+    result = compare(optimizer=optax.sgd(RATE), methods=methods, rates=None, seeds=1)
+    assert result.losses("local") == pytest.approx([by_hand(0, RATE)], 1e-4)
+    assert str(result).split()[:3] == ["method", "loss", "share"]
+
+
+def test_methods_with_and_without_hubs_share_a_table():
+    methods = LOCAL | {"a": lambda x: dj.mll_sgd(x, dj.topology.path(2), tau=2, q=2)}
+    workers = dj.Workers({"hub": 2, "worker": 2})
+    result = compare(workers=workers, methods=methods, seeds=1)
+    assert [*result.runs[2].bytes_by_axis] == ["workers"]
+    assert [result.share(x) for x in methods] == pytest.approx([1, 1], 1e-3)
 
 
 def test_hubs_count_their_bytes_by_axis():
@@ -220,13 +254,22 @@ def test_nnx_workers_draw_their_own_numbers():
     assert result.runs[0].loss / result.runs[1].loss == pytest.approx(4, 0.2)
 
 
-def test_the_defaults_are_eight_workers_and_all_batches():
-    methods = dj.comparison.recommended(optax.sgd)
-    result = compare(batches=[*batches(0)], workers=None, steps=None, methods=methods)
-    assert max(result.runs[0].curve) == STEPS
-    assert result.runs[2].bytes_by_axis == {"workers": 2 * 7 / 8 * 200}
+@pytest.mark.slow
+def test_the_defaults_are_eight_workers_all_batches_and_the_recommended_calls():
+    given = [*batches(0), *batches(1)]
+    result = compare(batches=given, workers=None, steps=None, methods=None, seeds=1)
+    assert max(result.runs[0].curve) == 2 * STEPS
+    assert result.runs[1].bytes_by_axis == {"workers": 2 * 7 / 8 * 200}
+    names = [run.method for run in result.runs[2:]]
+    assert names == ["DeTAG", "send_less", "send_less 200"]
     assert result.share("DeTAG", RATE) == pytest.approx(1, 1e-3)
     assert result.share("send_less", RATE) > 0.9
+
+
+def test_a_recommended_call_that_refuses_the_optimizer_is_left_out():
+    result = compare(optimizer=optax.rprop, methods=None, seeds=1)
+    assert [run.method for run in result.runs] == ["one worker", "all-reduce"]
+    assert "DeTAG is left out: optimizer must not contain rprop" in str(result)
 
 
 def test_seeds_share_a_program_although_their_functions_are_new():
@@ -236,22 +279,88 @@ def test_seeds_share_a_program_although_their_functions_are_new():
         update = jax.tree_util.Partial(functools.partial(tx.update))
         return *init(tx, seed)[:2], update
 
-    def counted(*args):
-        traces.append(None)
-        return step(*args)
+    def counted(rate):
+        return optax.stateless(lambda updates, _: traces.append(None) or updates)
 
-    compare(init=with_new_function, step=counted, methods={}, seeds=1)
+    compare(init=with_new_function, methods={"counted": counted}, seeds=1)
     once = len(traces)
-    compare(init=with_new_function, step=counted, methods={}, seeds=3)
-    assert len(traces) == 2 * once
+    compare(init=with_new_function, methods={"counted": counted}, seeds=3)
+    assert len(traces) == 2 * once > 0
+
+
+OWN = optax.sgd(0.1)
+NETWORK = dj.planning.Network(bandwidth=1e6, num_workers=4)
+
+
+def with_own_optimizer(optimizer):
+    return lambda params, state, _, x: step(params, state, optimizer.update, x)[:2]
+
+
+def drops(position):
+    def dropping(*args):
+        new = [*step(*args)]
+        new[position] = args[position]
+        return new
+
+    return dropping
+
+
+def in_place_under_jit(tx, seed):
+    model = nnx.Dict(x=nnx.Param(jnp.ones(50)))
+    return model, nnx.Optimizer(model, tx, wrt=nnx.Param)
+
+
+@jax.jit
+def loses_its_changes(model, optimizer, batch):
+    optimizer.update(model, nnx.grad(lambda model: model.x[...] @ batch[0])(model))
 
 
 BAD = {
     "init a state": ({"init": ()}, r"TypeError: init\(tx, seed\) must be a function"),
-    "init gives arrays": ({"init": lambda *_: jnp.ones(3)}, "TypeError: init must re"),
+    "init gives arrays": (
+        {"init": lambda *_: jnp.ones(3)},
+        "TypeError: step must take",
+    ),
     "step gives a loss": ({"step": lambda *_: 1.0}, "TypeError: .*the new state first"),
+    "few parameters": ({"step": lambda a: a}, r"TypeError: step must take .*\(a\)"),
+    "another optimizer": ({"step": with_own_optimizer(OWN)}, "TypeError: .*named tx"),
+    "one without a state": (
+        {"step": with_own_optimizer(optax.scale(-1))},
+        "ValueError: .*with its tx",
+    ),
+    "old parameters": ({"step": drops(0)}, r"ValueError: .*for state\[1\]"),
+    "an old state": ({"step": drops(1)}, r"ValueError: .*for state\[1\]"),
+    "lost changes": (
+        {"init": in_place_under_jit, "step": loses_its_changes},
+        "ValueError: .*Under jax.jit, return",
+    ),
+    "init ignores tx": ({"init": lambda _, x: init(OWN, x)}, "TypeError: .*tx.init"),
+    "evaluate takes more": ({"evaluate": lambda a, b, c, d: 1}, "TypeError: .*at most"),
+    "a short last batch": (
+        {"batches": [*batches(0)[1:], batches(0)[0, :5]]},
+        "ValueError: .*in batch 11",
+    ),
+    "a short later seed": (
+        {"batches": lambda x: batches(x)[x:]},
+        "ValueError: .*got 11",
+    ),
+    "a dictionary": ({"batches": {"x": batches(0)}}, "TypeError: batches must yield"),
+    "a function without rates": ({"rates": None}, "TypeError: rates is needed"),
+    "examples alone": ({"examples": batches(0)[0]}, "ValueError: .*papers=True"),
+    "other examples": (
+        {"examples": batches(0), "papers": True},
+        "ValueError: .*like a",
+    ),
+    "a word for a flag": ({"higher_is_better": "no"}, "TypeError: higher_is_better"),
+    "one method for two": ({"optimizer": lambda _: (OWN, OWN)}, "TypeError: .*form of"),
+    "only a network": ({"network": NETWORK}, "TypeError: compute is needed"),
+    "only compute": ({"compute": 0.1}, "TypeError: network must be"),
+    "negative compute": ({"network": NETWORK, "compute": -1}, "ValueError: compute"),
+    "another network": (
+        {"network": NETWORK, "compute": 1, "workers": 2},
+        "ValueError: .*num_workers=2",
+    ),
     "evaluate gives two": ({"evaluate": lambda x: (1, 2)}, "TypeError: .*one number"),
-    "an iterator": ({"batches": iter([])}, "TypeError: .*reads them again"),
     "few batches": ({"steps": 13}, "ValueError: .*steps=13 batches, got 12"),
     "a short list": ({"batches": [*batches(0)[:3]]}, "ValueError: .*got 3"),
     "a stream without steps": ({"steps": None}, "TypeError: steps is needed"),
@@ -271,12 +380,15 @@ BAD = {
 
 
 @pytest.mark.parametrize(("changed", "expected"), BAD.values(), ids=BAD)
-def test_bad_input(changed, expected):
+def test_bad_input(changed, expected, capsys):
     if "workers" in changed:
-        changed = {"workers": dj.Workers(changed["workers"], jax.devices()[:1])}
+        changed = changed | {
+            "workers": dj.Workers(changed["workers"], jax.devices()[:1])
+        }
     with pytest.raises((TypeError, ValueError)) as caught:
         compare(**changed)
     assert re.match(expected, f"{caught.typename}: {caught.value}", re.DOTALL)
+    assert "run 1 of" not in capsys.readouterr().err
 
 
 def test_a_number_of_workers_is_refused():

@@ -30,9 +30,10 @@ FLOORS = [
     "evaluation loops _rules",
     "transforms workers",
     "algorithms checkpoints data metrics peers testing",
-    "comparison engine sites _hardware",
+    "engine sites _hardware",
     "__init__",
     "planning __main__",
+    "comparison",
 ]
 FLOOR = {room: floor for floor, rooms in enumerate(FLOORS) for room in rooms.split()}
 # The most modules directly in `decentral_jax`.

@@ -1,0 +1,35 @@
+"""The programs of docs/compare.md print its tables."""
+
+import re
+
+import pytest
+
+from tests.support.pages import marked
+
+NUMBER = re.compile(r"\d[\d,]*\.?\d*")
+
+
+def assert_is_shown(printed, shown):
+    """Two-bit messages amplify rounding, so numbers depend a little on the devices."""
+
+    def words(text):
+        return NUMBER.sub("#", text).split()
+
+    def numbers(text):  # The spread of three seeds is too sensitive.
+        found = NUMBER.findall(re.sub(r"± \S+", "", text))
+        return [float(x.replace(",", "")) for x in found]
+
+    assert words(printed) == words(shown)
+    assert numbers(printed) == pytest.approx(numbers(shown), rel=0.08)
+
+
+@pytest.mark.slow
+def test_the_tables(capsys, standard_promotion):
+    names = {}
+    exec(marked("compare-nnx"), names)
+    assert_is_shown(capsys.readouterr().out, marked("compare-table"))
+    exec(marked("compare-linen"), names)
+    assert_is_shown(capsys.readouterr().out, marked("compare-papers"))
+    result = names["result"]
+    for paper in "DeTAG", "DEF-A", "D-GraB", "APAM", "MLL-SGD":
+        assert result.share(paper) > 0.9
