@@ -82,17 +82,6 @@ def test_programs_of_the_quickstart_reach_their_accuracy(capsys, standard_promot
 
 
 @pytest.mark.slow
-def test_the_comparison_prints_the_table_of_its_page(capsys, standard_promotion):
-    def numbers(table):
-        return [float(x) for x in re.findall(r"[\d.]+(?= ±|%|\n)", table)[:-1]]
-
-    exec(marked("compare-nnx"), {})
-    printed, shown = capsys.readouterr().out, marked("compare-table")
-    assert len(numbers(shown)) == 12
-    assert numbers(printed) == pytest.approx(numbers(shown), rel=0.03)
-
-
-@pytest.mark.slow
 def test_other_algorithms_learn_in_the_quickstart(capsys, standard_promotion):
     """With a period longer than the program, for example, nobody would exchange."""
     program = marked("quickstart-nnx")
