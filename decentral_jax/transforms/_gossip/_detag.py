@@ -437,9 +437,10 @@ def _noise_of_phase(
     topology: Topology, rounds: int, gossip_momentum: float | jax.Array | None
 ) -> float:
     """Returns the noise of Algorithm 2's tracker. An array counts as the default."""
-    is_unknown = gossip_momentum is None or isinstance(gossip_momentum, jax.Array)
-    eta = momentum(topology) if is_unknown else float(gossip_momentum)
-    factors = np.linalg.matrix_power(_round_of_modes(topology, eta), rounds)[:, 0]
+    if gossip_momentum is None or isinstance(gossip_momentum, jax.Array):
+        gossip_momentum = momentum(topology)
+    one_round = _round_of_modes(topology, float(gossip_momentum))
+    factors = np.linalg.matrix_power(one_round, rounds)[:, 0]
     return min(float(tracker_noise(factors.sum(-1))), topology.num_workers)
 
 

@@ -121,7 +121,7 @@ def prompt_tracking(
         state: DetagState,
         params: optax.Params,
         *,
-        active: jax.typing.ArrayLike | None = None,
+        active: jax.Array | bool | None = None,
         worker_weight: jax.typing.ArrayLike | None = None,
         **extra_args: Any,
     ) -> tuple[optax.Updates, DetagState]:
