@@ -19,7 +19,7 @@ from decentral_jax._collectives.packing import stacked
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.varying import map_groups
 from decentral_jax._rules import flat_rule
-from decentral_jax._rules.batches import map_tiles
+from decentral_jax._rules.batches import overwrite_tiles
 from decentral_jax._rules.block_rule import squared_norms
 from decentral_jax._rules.tiles import Tiles
 from decentral_jax.transforms._local_steps._agreement import measure_agreement, measured
@@ -138,7 +138,7 @@ def _partly_flattened(
     def of_one_type(pairs: list[PyTree]) -> list[jax.Array]:
         means, models = map(list, zip(*pairs, strict=True))
         tiles = Tiles(means)
-        each = functools.partial(map_tiles, of_tile)
+        each = functools.partial(overwrite_tiles, of_tile)
         return tiles.join([*map(each, tiles.cut(means), tiles.cut(models))], means)
 
     matrices = [i for i, x in enumerate(means) if x.ndim > 1]
