@@ -42,7 +42,7 @@ def optimizer_of(rate: Any, settings: dict[str, Any]) -> optax.GradientTransform
 def send_less(
     optimizer: optax.GradientTransformation, settings: dict[str, Any]
 ) -> optax.GradientTransformation:
-    """Wraps an optimizer, with the clipping in front, as the manual says."""
+    """Wraps an optimizer, with the clipping in front."""
     algorithm = dj.send_less(
         optimizer,
         ratio=settings["ratio"],

@@ -31,9 +31,7 @@ class Trainer:
         self._rows = workers.shard(rows)
         params = jax.jit(self._model.init)(jax.random.key(0), rows[0, :, :-1])
         alone = adamw(1e-3, 0.01)
-        together = dj.send_less(
-            alone, ratio=ratio, num_steps=None, outer="flat", streaming=True
-        )
+        together = dj.send_less(alone, ratio=ratio, streaming=True)
         self._steps = {}
         self._states = {}
         for sends, optimizer in (False, alone), (True, together):

@@ -1,7 +1,7 @@
-"""Does the manual's recipe hold on a second task, on which nobody was tuned?
+"""Does our lead hold on a second task, on which nobody was tuned?
 
 One machine and torchft's algorithm keep their settings and their steps from the narrow
-link. Our job gets only what the recipe derives from those of one machine. All runs are
+link. Our job gets those of one machine, scaled by the number of machines. All runs are
 simulated.
 
 Needs about a quarter of a CPU hour.

@@ -27,6 +27,8 @@ def families(n: int) -> Iterator[Family]:
     sign, blocks = compression.sign(), compression.random_block(4)
     yield "all-reduce", one_axis, lambda: algorithms.all_reduce_sgd(rate)
     yield "gossip", one_axis, lambda: algorithms.d_psgd(rate, ring)
+    adam = transforms.for_workers(optax.adam(rate))
+    yield "for_workers", one_axis, lambda: algorithms.d_psgd(adam, ring)
     yield "gradient tracking", one_axis, lambda: algorithms.dsgt(rate, ring)
     yield "DeTAG", one_axis, lambda: algorithms.detag(rate, ring)
     yield (
@@ -49,7 +51,7 @@ def families(n: int) -> Iterator[Family]:
     send_less = functools.partial(algorithms.send_less, rate, ratio=30, num_steps=STEPS)
     yield "send_less", one_axis, send_less
     yield "flat rule", one_axis, lambda: send_less(outer="flat")
-    yield "flat fragments", one_axis, lambda: send_less(outer="flat", streaming=True)
+    yield "flat fragments", one_axis, lambda: send_less(streaming=True)
     hubs = {"hub": 2, "worker": n // 2}
     yield "hubs", hubs, lambda: algorithms.hl_sgd(rate, 2, tau=2, q=2)
     trace = traces.from_speeds(np.linspace(1, 2, n), STEPS)

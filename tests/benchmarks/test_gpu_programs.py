@@ -208,16 +208,24 @@ def test_the_users_flags_and_split_models_keep_their_schedule(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("call", "gigabytes"), [("pmean", 18), ("D-GraB", 40), ("DeTAG", 40)]
+    ("call", "worker_adamw", "gigabytes"),
+    [
+        ("pmean", False, 18),
+        ("D-GraB", False, 40),
+        ("DeTAG", False, 40),
+        ("send_less-30", False, 56),
+        ("send_less-200", True, 40),
+    ],
 )
-def test_llama_with_8_billion_parameters_fits(call, gigabytes):
-    program = real_shapes.compiled(CALLS[call], real_shapes.MODELS["llama-8b"])
+def test_llama_with_8_billion_parameters_fits(call, worker_adamw, gigabytes):
+    model = real_shapes.MODELS["llama-8b"]
+    program = real_shapes.compiled(CALLS[call], model, worker_adamw)
     assert 14e9 < program.memory <= gigabytes * 1e9
 
 
-@pytest.mark.parametrize(("call", "copies"), [("D2", 6), ("DeTAG", 7)])
+@pytest.mark.parametrize(("call", "copies"), [("D2", 7), ("DeTAG", 7)])
 def test_gossip_holds_one_gradient_and_the_messages_of_one_leaf(call, copies):
     model = real_shapes.MODELS["llama-1.2b"]
-    program = real_shapes.compiled(CALLS[call], model)
+    program = real_shapes.compiled(CALLS[call], model, worker_adamw=True)
     cells = real_shapes.cells(program, program, model)
     assert copies - 1 < float(cells["peak copies"]) < copies

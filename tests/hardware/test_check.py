@@ -65,5 +65,5 @@ def test_the_whole_check_passes(processes, mark):
     words = [sys.executable, *launch, "-m", "decentral_jax", "check"]
     done = subprocess.run(words, capture_output=True, text=True, timeout=LONGEST_WAIT)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.count(mark) == 13
+    assert done.stdout.count(mark) == len([*results.families(4)])
     assert done.stdout.count("as in plain JAX") == done.stdout.count("overlap: ") == 1

@@ -1,0 +1,38 @@
+"""The benchmark of the recommended calls times whole periods, per step."""
+
+import sys
+import time
+
+import jax
+import pytest
+
+from benchmarks.speed import calls
+from benchmarks.support.recommended import Job
+
+pytestmark = pytest.mark.usefixtures("standard_promotion")
+
+
+def test_an_exchange_is_spread_over_its_period(monkeypatch):
+    """A step takes one second, and each fourteenth takes 28 more."""
+    timed = calls.timed("send_less-200", Job(4), [(8, 8)])
+    steps = []
+    monkeypatch.setattr(
+        time, "process_time", lambda: len(steps) + len(steps) // 14 * 28
+    )
+    found = calls.seconds_to_run({"ours": timed}, lambda _: lambda: steps.append(1), 3)
+    assert found == {"ours": pytest.approx(3)}
+
+
+@pytest.mark.slow
+def test_the_command_prints_each_call_beside_the_baseline(monkeypatch, capsys):
+    monkeypatch.setitem(calls.MODELS, "small", calls.Perceptron(4, 1, True))
+    words = "calls --leaves small --calls gossip --batch 2 --repeats 1 --compilations 1"
+    monkeypatch.setattr(sys, "argv", words.split())
+    # The tests have their devices already.
+    monkeypatch.setattr(jax.config, "update", lambda *_: None)
+    calls.main()
+    printed = capsys.readouterr().out
+    assert "4 leaves with 76 parameters" in printed
+    baseline, ours = (x.strip("| ").split(" | ") for x in printed.splitlines()[-2:])
+    assert (baseline[0], ours[0]) == ("pmean, seconds", "gossip")
+    assert [float(x) > 0 for x in ours[1:]] == [True] * 3
