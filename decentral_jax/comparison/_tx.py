@@ -10,7 +10,7 @@ from typing import Any
 import jax
 import optax
 
-from decentral_jax._core.nnx import values
+from decentral_jax._core.nnx import is_variable, values
 from decentral_jax._core.numbers import PyTree
 
 
@@ -39,10 +39,12 @@ def is_state_of_tx(node: object) -> bool:
     return isinstance(node, StateOfTx)
 
 
-def is_array(x: object) -> bool:
+def is_array(x: Any) -> bool:
     """Returns whether a leaf is an array that JAX can trace."""
-    kind = getattr(getattr(x, "dtype", None), "kind", "")
-    return hasattr(x, "shape") and hasattr(x, "dtype") and kind not in ("O", "S", "U")
+    # Ask the type: an object such as `nnx.Rngs` has all attributes.
+    if is_variable(x) or not (hasattr(type(x), "shape") and hasattr(type(x), "dtype")):
+        return False
+    return getattr(x.dtype, "kind", "") not in ("O", "S", "U")
 
 
 def are_params(params: PyTree, structure: Any) -> bool:

@@ -146,6 +146,24 @@ def nnx_under_nnx_jit():
     return in_nnx, nnx.jit(of_nnx), lambda model: norm(model.w[...])
 
 
+def nnx_with_further_objects():
+    def init(tx, seed):
+        count = nnx.Variable(jnp.zeros(()))
+        return *in_nnx(tx, seed), nnx.Rngs(seed), nnx.metrics.Average(), count
+
+    @nnx.jit
+    def step(model, optimizer, rngs, metric, count, batch):
+        of_nnx(model, optimizer, batch)
+        metric.update(values=jax.random.uniform(rngs()))
+        count[...] += 1
+
+    def evaluate(model, optimizer, rngs, metric, count):
+        assert count[...] == metric.count[...] == rngs.default.count[...]
+        return norm(model.w[...])
+
+    return init, step, evaluate
+
+
 def nnx_under_jax_jit():
     @jax.jit
     def step(model, optimizer, batch):
@@ -199,6 +217,7 @@ FORMS = [
     the_carry_of_a_scan,
     nnx_in_place,
     nnx_under_nnx_jit,
+    nnx_with_further_objects,
     nnx_under_jax_jit,
     a_mutable_array,
 ]
