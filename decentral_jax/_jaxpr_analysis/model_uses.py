@@ -88,7 +88,8 @@ def model_uses(
     num_updates, num_states, num_params = (
         len(jax.tree.leaves(x)) for x in (updates, state, params)
     )
-    first, _ = _Uses()(jax.make_jaxpr(init)(params), [_Value(_Kind.MODEL)] * num_params)
+    start = traced_init(init, params)
+    first = _Uses()(start, [_Value(_Kind.MODEL)] * num_params)[0] if start else []
     copies = [i for i, x in enumerate(first) if x.kind == _Kind.MODEL]
     model = [
         num_updates + i for i in [*copies, *range(num_states, num_states + num_params)]
@@ -124,8 +125,19 @@ def model_uses(
     )
 
 
+def traced_init(init: Callable[..., Any], params: PyTree) -> Any:
+    """Returns the program of `init`, or None if it needs values, as NumPy does.
+
+    No copy of the model is known then, so a step toward one counts as a penalty.
+    """
+    try:
+        return jax.make_jaxpr(init)(params)
+    except jax.errors.JAXTypeError:
+        return None
+
+
 def _with_separate_reads(program: Any, model: list[int]) -> tuple[Any, list[int]]:
-    """Gives each operand that is an input of the model a new input of its own.
+    """Gives each operand or result that is an input of the model its own input.
 
     It also returns the position of the old input for each new one.
     """
@@ -141,7 +153,8 @@ def _with_separate_reads(program: Any, model: list[int]) -> tuple[Any, list[int]
         return variables[-1]
 
     eqns = [eqn.replace(invars=[*map(separate, eqn.invars)]) for eqn in jaxpr.eqns]
-    fields = {"invars": [*jaxpr.invars, *variables], "eqns": eqns}
+    outvars = [*map(separate, jaxpr.outvars)]
+    fields = {"invars": [*jaxpr.invars, *variables], "eqns": eqns, "outvars": outvars}
     unnamed = jaxpr.debug_info.with_unknown_names()
     return with_fields(program, debug_info=unnamed, **fields), inputs
 

@@ -10,10 +10,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax import lax
+from jax.extend.core import jaxpr_as_fun
 
 from decentral_jax._collectives.axis import AxisName
 from decentral_jax._collectives.explicit import for_any_axes
+from decentral_jax._collectives.inner import EXPECTS_WHOLE, scope_on_parts
 from decentral_jax._collectives.model_axes import named_model_axes
 from decentral_jax._core.checks import as_transformation, check_arrays
 from decentral_jax._core.numbers import (
@@ -25,8 +26,7 @@ from decentral_jax._core.numbers import (
     with_dtypes_of,
 )
 from decentral_jax._core.varying import varying_along, varying_axes
-from decentral_jax._jaxpr_analysis.jaxprs import run_program
-from decentral_jax._jaxpr_analysis.model_uses import ModelUses, model_uses
+from decentral_jax._jaxpr_analysis.model_uses import ModelUses, model_uses, traced_init
 from decentral_jax.transforms._base._master_weights import master_follower
 from decentral_jax.transforms._base._noise import (
     check_noise_arguments,
@@ -53,6 +53,10 @@ class ForWorkersState(NamedTuple):
     inner_state: optax.OptState  # of the wrapped optimizer
 
     wraps_optimizer = True
+
+
+class ForWorkers(optax.GradientTransformationExtraArgs):
+    """The result of `for_workers`, by which `dj.send_less` recognizes it."""
 
 
 def for_workers(
@@ -112,14 +116,19 @@ def for_workers(
         check_arrays("params", params)
         # New arrays for each field, because a buffer cannot be donated twice.
         smoothed = jax.tree.map(wide_zeros, params)
-        squares = (jax.tree.map(lambda x: wide_zeros(x).real, params) for _ in range(2))
+        squares = (jax.tree.map(_real_zeros, params) for _ in range(2))
         count = jnp.zeros([], jnp.int32)
         return ForWorkersState(count, smoothed, *squares, inner.init(params))
 
     def update_fn(updates, state, params=None, **extra_args):
         check_arrays("updates", updates)
         noise = noise_left(num_workers, axis_name)
-        update = functools.partial(inner.update, **extra_args)
+
+        def update(*args):
+            # On parts of a model, a norm in it must not pass for the library's own.
+            with scope_on_parts(EXPECTS_WHOLE):
+                return inner.update(*args, **extra_args)
+
         if isinstance(noise, float) and noise == 1:
             steps, inner_state = update(updates, state.inner_state, params)
             return steps, state._replace(inner_state=inner_state)
@@ -132,7 +141,13 @@ def for_workers(
         inner_state = with_dtypes_of(inner_state, state.inner_state)
         return with_dtypes_of(steps, updates), state._replace(inner_state=inner_state)
 
-    return on_whole_model(for_any_axes(init_fn, update_fn))
+    return ForWorkers(*on_whole_model(for_any_axes(init_fn, update_fn)))
+
+
+def _real_zeros(x: jax.Array) -> jax.Array:
+    zeros = wide_zeros(x)
+    # Any operation would move an array from the host's memory to the device.
+    return zeros.real if jnp.iscomplexobj(zeros) else zeros
 
 
 def _widened(
@@ -146,10 +161,11 @@ def _widened(
     if not is_narrow((gradients, params)):
         return gradients, state, params
     gradients, params = jax.tree.map(wide, (gradients, params))
-    like = jax.eval_shape(init, gradients if params is None else params)
-    leaves, structure = jax.tree.flatten(state)
-    leaves = with_dtypes_of(leaves, jax.tree.leaves(like))
-    return gradients, structure.unflatten(leaves), params
+    if start := traced_init(init, gradients if params is None else params):
+        leaves, structure = jax.tree.flatten(state)
+        dtypes = [x.dtype for x in start.out_avals]
+        state = structure.unflatten(with_dtypes_of(leaves, dtypes))
+    return gradients, state, params
 
 
 def _next_gains(
@@ -159,23 +175,26 @@ def _next_gains(
     count = optax.safe_increment(state.count)
     decay = (noise - 1) / (noise + 1)
     bias = 1 - decay ** count.astype(jnp.result_type(float))
+    numbers = decay, 1 - decay, bias, noise**0.5
 
     # With `jit`, each shape is traced only once.
     @functools.partial(jax.jit, inline=True)
-    def of_leaf(g, s, a, b, decay, bias, noise):
+    def of_leaf(g, s, a, b, numbers):
+        decay, weight, bias, largest = numbers
         g = wide(g).astype(s.dtype)
         # A guard in the optimizer may skip this step, so the sums must survive it.
-        g = jnp.where(jnp.isfinite(_square(g)), lax.stop_gradient(g), 0)
-        s = fitted(decay, s) * s + fitted(1 - decay, s) * g
+        g = jnp.where(jnp.isfinite(_square(g)), g, 0)
+        s = fitted(decay, s) * s + fitted(weight, s) * g
         a = MEMORY * a + _square(g)
         b = MEMORY * b + _square(s / fitted(bias, s))
-        ratio = (a + NEGLIGIBLE) / (b + NEGLIGIBLE)
-        return jnp.sqrt(jnp.fmin(jnp.fmax(ratio, 1), fitted(noise, a))), s, a, b
+        # The derivative of a / b would overflow for small gradients.
+        gain = jnp.sqrt(a + NEGLIGIBLE) / jnp.sqrt(b + NEGLIGIBLE)
+        return jnp.where(gain > 1, jnp.minimum(gain, fitted(largest, a)), 1), s, a, b
 
     def unless_frozen(g, s, a, b):
         if g is None:  # as Equinox passes it for a frozen leaf
             return None, s, a, b
-        return of_leaf(g, s, a, b, decay, bias, noise)
+        return of_leaf(g, s, a, b, numbers)
 
     leaves, structure = jax.tree.flatten(gradients, lambda x: x is None)
     old = state.smoothed, state.own_squares, state.smoothed_squares
@@ -212,24 +231,25 @@ def _in_other_variables(
     states, state_structure = jax.tree.flatten(state)
     starts = jax.tree.leaves(init(model_gains)) if uses.copies else []
     copy_gains = {i: starts[i] for i in uses.copies}
+    divided_states = [
+        _divided(x, copy_gains[i]) if i in copy_gains else x
+        for i, x in enumerate(states)
+    ]
     true = jax.tree.leaves((gradients, state, params))
     divided = [
         *jax.tree.leaves(jax.tree.map(_divided, gradients, gains)),
-        *(
-            _divided(x, copy_gains[i]) if i in copy_gains else x
-            for i, x in enumerate(states)
-        ),
+        *divided_states,
         *jax.tree.leaves(jax.tree.map(_divided, params, model_gains)),
     ]
     reads = [(true if is_true else divided)[i] for i, is_true in uses.reads]
-    results = run_program(uses.program, [*divided, *reads])
+    results = jaxpr_as_fun(uses.program)(*divided, *reads)
 
-    steps = structure.unflatten(results[: len(leaves)])
-    states = [
-        _multiplied(x, copy_gains[i]) if i in copy_gains else x
-        for i, x in enumerate(results[len(leaves) :])
-    ]
-    return jax.tree.map(_multiplied, steps, gains), state_structure.unflatten(states)
+    steps, new = structure.unflatten(results[: len(leaves)]), results[len(leaves) :]
+    for i, gain in copy_gains.items():
+        # A copy that the optimizer only reads must not collect rounding errors.
+        is_unchanged = new[i] is divided_states[i]
+        new[i] = states[i] if is_unchanged else _multiplied(new[i], gain)
+    return jax.tree.map(_multiplied, steps, gains), state_structure.unflatten(new)
 
 
 def _like_params(gains: PyTree, params: PyTree) -> PyTree:
