@@ -13,6 +13,7 @@ from jax import lax
 from jax.sharding import PartitionSpec as P
 
 import decentral_jax as dj
+from tests.reference import for_workers
 from tests.reference import send_less as reference
 from tests.support.compressors import assert_rows_bitwise_equal, normal
 from tests.support.layouts import LAYOUTS, batched
@@ -57,7 +58,7 @@ def saving(params, num_workers, **options):
     """Returns how many times fewer bytes than an all-reduce go out, and the period."""
     whole, less = (
         dj.communication_costs(tx, params, axis_sizes={"workers": num_workers})
-        for tx in (dj.all_reduce_sgd(0.1), dj.send_less(0.1, num_steps=9999, **options))
+        for tx in (dj.all_reduce_sgd(0.1), dj.send_less(0.1, **options))
     )
     assert less.is_exact
     return whole.bytes_per_step / less.bytes_per_step, less.period
@@ -98,9 +99,13 @@ def test_the_period_is_the_shortest_that_saves_the_ratio(ratio, dtype, different
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-@pytest.mark.parametrize(("different_data", "copies"), [(False, 3), (True, 5)])
-def test_copies_in_the_state(different_data, copies, dtype):
-    tx = dj.send_less(0.1, ratio=200, num_steps=1000, different_data=different_data)
+@pytest.mark.parametrize(
+    ("optimizer", "different_data", "copies"),
+    [(0.1, False, 2), (0.1, True, 4), (optax.sgd(0.1), False, 5)],
+    ids=["rate", "different data", "wrapped"],
+)
+def test_copies_in_the_state(optimizer, different_data, copies, dtype):
+    tx = dj.send_less(optimizer, ratio=200, different_data=different_data)
     state = jax.eval_shape(tx.init, jax.ShapeDtypeStruct((30, 7), dtype))
     # The weights of the batches are five numbers.
     arrays = [(x.shape, x.dtype) for x in jax.tree.leaves(state) if x.size > 5]
@@ -108,36 +113,53 @@ def test_copies_in_the_state(different_data, copies, dtype):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("different_data", "period"), [(False, 2), (True, 4)])
-def test_workers_that_agree_take_the_optimizers_own_steps(different_data, period):
-    """From the first exchange on. The schedule counts steps, and not exchanges."""
-    schedule = optax.linear_schedule(1.0, 0.1, 12)
-    tx = dj.send_less(
-        optax.sgd(schedule), ratio=30, num_steps=12, different_data=different_data
-    )
-    path, _ = train(tx, jnp.zeros(8), lambda t, x, g: g, np.ones((N, 8), "f4"), 12)
-    scales = np.where(np.arange(12) < period, 1 / N, 1)
-    close(path[0, :, 0], -np.cumsum(scales * np.linspace(1.0, 0.1, 13)[:12]))
+@pytest.mark.parametrize(
+    ("ratio", "different_data"), [(30, False), (30, True), (360, False)]
+)
+def test_workers_that_agree_take_the_optimizers_own_steps(ratio, different_data):
+    """The schedule counts steps, and not exchanges."""
+    sgd = optax.sgd(optax.linear_schedule(1.0, 0.1, 24))
+    tx = dj.send_less(sgd, ratio=ratio, different_data=different_data)
+    path, _ = train(tx, jnp.zeros(8), lambda t, x, g: g, np.ones((N, 8), "f4"), 24)
+    close(path[:, -1], -np.linspace(1.0, 0.1, 25)[:24].sum())
 
 
-@pytest.mark.sample(2)
+@pytest.mark.parametrize(("dtype", "gain"), [("float32", 2**0.4), ("bfloat16", 1)])
+def test_local_steps_are_shortened_unless_they_would_be_rounded_away(dtype, gain):
+    """In float32, the period is 32."""
+    tx = dj.send_less(1.0, ratio=480)
+    grads = jnp.ones((N, 8), dtype)
+    path, _ = train(tx, jnp.zeros(8, dtype), lambda t, x, g: g, grads, 1)
+    close(np.float32(path), -1 / gain)
+
+
+@pytest.mark.sample(4)
 @pytest.mark.slow
+@pytest.mark.parametrize("outer", ["mean", "flat"])
 @pytest.mark.parametrize("different_data", [False, True])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_a_run_without_an_exchange_is_refused_with_a_remedy(dtype, different_data):
-    """At multiples of 17 steps, the largest ratio is a whole number."""
-    params = jnp.zeros(3, dtype)
+def test_a_run_without_an_exchange_is_refused_with_a_remedy(
+    dtype, different_data, outer
+):
+    """At multiples of 17 steps, the mean's largest ratio is a whole number."""
+    params = jnp.zeros((4, 64), dtype)
+    options = {"different_data": different_data, "outer": outer}
     for num_steps in (1, 10, *range(17, 400, 17)):
-        make = functools.partial(
-            dj.send_less, 0.1, num_steps=num_steps, different_data=different_data
-        )
-        with pytest.raises(ValueError, match=f"num_steps={num_steps}") as error:
+        make = functools.partial(dj.send_less, 0.1, num_steps=num_steps, **options)
+        with pytest.raises(ValueError, match=f"^ratio=10000 .*={num_steps}") as error:
             make(ratio=10_000).init(params)
         needed, largest = re.findall(r"(?:needs|at most) (\d+)", str(error.value))
         make(ratio=10_000, num_steps=int(needed)).init(params)
         make(ratio=int(largest)).init(params)
         with pytest.raises(ValueError, match="train longer"):
             make(ratio=int(largest) + 1).init(params)
+
+
+def test_an_error_advises_no_ratio_below_1():
+    """Each row of one entry has 48 further bits."""
+    tx = dj.send_less(0.1, ratio=1, num_steps=1, outer="flat")
+    with pytest.raises(ValueError, match="num_steps=1: train longer"):
+        tx.init(jnp.zeros((8, 1)))
 
 
 @pytest.mark.slow
@@ -150,9 +172,7 @@ def test_only_different_data_takes_adam_to_the_optimum():
 
     def distance(different_data):
         adam = optax.adam(optax.cosine_decay_schedule(0.03, steps))
-        tx = dj.send_less(
-            adam, ratio=30, num_steps=steps, different_data=different_data
-        )
+        tx = dj.send_less(adam, ratio=30, different_data=different_data)
         path, _ = train(
             *(tx, jnp.zeros(64), lambda t, x, data: data[0] * (x - data[1])),
             *((curvatures, optima), steps),
@@ -165,48 +185,48 @@ def test_only_different_data_takes_adam_to_the_optimum():
 
 
 # The first leaf is divided by itself, and the others are joined. A worker's parts have
-# 4,501 and 1,177 entries: several blocks, of which the last is shorter.
-SHAPES = [(47, 383), (4700,), (5,)]
+# 4,501 and 1,177 entries: several blocks, of which the last is shorter. The first leaf
+# has two tiles, and the second a stack of them.
+SHAPES = [(47, 383), (2, 47, 50), (5,)]
 
 
 @pytest.mark.slow
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
-    ("ratio", "different_data", "num_steps", "steps", "layout"),
+    ("ratio", "different_data", "steps", "layout"),
     [
-        (15, False, 24, 26, "vmap"),  # the momentum is full, fades, and stays off
-        (190, False, 52, 40, "folded_2"),  # a period of 13, whose momentum is 0.9
-        (30, True, 12, 13, "folded_2"),
-        (50, True, 700, 22, "vmap"),  # a correction of strength 0.76
+        (15, False, 6, "vmap"),  # the plain mean
+        (290, False, 62, "folded_2"),  # a period of 20, with w = 0.4 and G = 1.09
+        (30, True, 13, "folded_2"),
+        (50, True, 22, "vmap"),  # a correction of strength 0.76, and w = 0.21
     ],
 )
 def test_equals_reference_where_two_bits_lose_something(
-    ratio, different_data, num_steps, steps, layout, x64
+    ratio, different_data, steps, layout, x64, standard_promotion
 ):
+    """Some rows of the first leaf only decay."""
     sizes = [math.prod(shape) for shape in SHAPES]
     ends, rng = np.cumsum(sizes), np.random.default_rng(0)
     start, optima = rng.normal(size=ends[-1]), rng.normal(size=(N, ends[-1]))
     noise = 3 * rng.normal(size=(N, steps, ends[-1]))
+    is_used = np.arange(ends[-1]) // 383 % 5 > 0
+    is_used[ends[0] :] = True
 
     def leaves(x):
         parts = zip(jnp.split(x, ends[:-1]), SHAPES, strict=True)
         return [part.reshape(shape) for part, shape in parts]
 
     def gradient(t, params, data):
-        return optax.tree.sub(params, leaves(data[0] - data[1][t]))
+        errors = optax.tree.sub(params, leaves(data[0] - data[1][t]))
+        return optax.tree.mul(errors, leaves(1.0 * is_used))
 
-    tx = dj.send_less(
-        optax.sgd(0.05, momentum=0.5),
-        ratio=ratio,
-        num_steps=num_steps,
-        different_data=different_data,
-    )
+    adamw = optax.adamw(0.01, weight_decay=0.1)
+    tx = dj.send_less(adamw, ratio=ratio, different_data=different_data)
     path, numbers = train(tx, leaves(start), gradient, (optima, noise), steps, layout)
     expected = reference.send_less(
-        lambda t, i, x: x - optima[i] + noise[i, t],
-        *(start, N, 0.05, steps, ratio, num_steps, different_data, sizes),
+        lambda t, i, x: is_used * (x - optima[i] + noise[i, t]),
+        *(start, N, for_workers.adamw(0.01, 0.1), steps, ratio, SHAPES, different_data),
         messages=np.split(np.arange(ends[-1]), ends[:1]),
-        momentum=0.5,
     )
     assert expected.residual[-1] > 0.2
     path = np.concatenate([x.reshape(N, steps, -1) for x in path], -1)
@@ -217,23 +237,10 @@ def test_equals_reference_where_two_bits_lose_something(
         exact(found[0], getattr(expected, name)[1:])
 
 
-@pytest.mark.slow
-def test_the_momentum_remembers_ten_exchanges_of_a_long_period():
-    """With a period above 120, 1 - H / 120 would be negative."""
-    steps, optima = 3 * 133, normal((N, 8))
-    tx = dj.send_less(0.01, ratio=2000, num_steps=10 * steps)
-    path, _ = train(tx, jnp.ones(8), lambda t, x, optimum: x - optimum, optima, steps)
-    expected = reference.send_less(
-        *(lambda t, i, x: x - optima[i], np.ones(8), N, 0.01, steps),
-        *(2000, 10 * steps, False, [8]),
-    )
-    close(path[0, -1], expected.params[-1, 0], atol=1e-5)
-
-
 @functools.cache
 def weighted_step():
     """Returns gradients, weights, and the result of `train` for one step with them."""
-    tx = dj.send_less(float(N), ratio=15, num_steps=1)
+    tx = dj.send_less(1.0, ratio=15)
     grads, weights = normal((N, 8)), np.float32([1, 2, 5, 0])
     result = train(tx, jnp.zeros(8), lambda t, x, g: g, grads, 1, worker_weight=weights)
     return grads, weights, result
@@ -241,13 +248,12 @@ def weighted_step():
 
 @pytest.mark.slow
 def test_weights_of_workers_count():
-    """After the momentum has faded, an exchange is the weighted mean."""
     grads, weights, (path, _) = weighted_step()
     close(path[0, 0], -np.average(grads, 0, weights))
 
 
 def test_the_agreement_weights_the_workers_as_their_mean_does():
-    """Unequal weights of equal changes would otherwise enlarge the outer step."""
+    """Unequal weights of equal changes would otherwise look like disagreement."""
     grads, weights, (_, numbers) = weighted_step()
     found = numbers["agreement"]
     of_mean = np.sum(np.average(grads, 0, weights) ** 2)
@@ -257,10 +263,10 @@ def test_the_agreement_weights_the_workers_as_their_mean_does():
 @pytest.mark.slow
 @pytest.mark.parametrize(("different_data", "devices"), [(False, 8), (True, 4)])
 def test_with_inner_axes_the_agreement_is_that_of_whole_arrays(different_data, devices):
-    """Parts of two entries lose nothing, and momentum from 0 has no parallel part."""
+    """Parts of two entries lose nothing."""
     workers = dj.Workers(N, inner={"fsdp": 2}, devices=jax.devices()[:devices])
     specs = P("fsdp")
-    tx = dj.send_less(0.1, ratio=7, num_steps=50, different_data=different_data)
+    tx = dj.send_less(0.1, ratio=7, different_data=different_data)
     grads = [normal((N, 2, 2)), normal((N, 4), seed=1)]
 
     def step(tx, grads):
@@ -281,7 +287,7 @@ def test_with_inner_axes_a_sum_over_the_workers_completes_no_norm():
         return jax.tree.map(lambda g: g / norm, grads)
 
     workers, specs = dj.Workers(N, inner={"fsdp": 2}), P("fsdp")
-    tx = dj.send_less(optax.stateless(divide), ratio=30, num_steps=50)
+    tx = dj.send_less(optax.stateless(divide), ratio=30)
     tx = dj.sharded(tx, specs)
     step = workers.spmd(lambda x: tx.update(x, tx.init(x), x)[0])
     with pytest.raises(ValueError, match="from one device's part"):
@@ -298,25 +304,80 @@ def test_with_inner_axes_whole_arrays_stay_equal_on_all_devices(different_data, 
     shapes = [(size, size), (5,), (size, size), (3,)]
     specs = [P("fsdp"), None] * 2
     grads = [normal((N, *shape), seed) for seed, shape in enumerate(shapes)]
-    options = {"ratio": 7, "num_steps": 50, "different_data": different_data}
-    tx = dj.sharded(dj.send_less(float(N), **options), specs)
+    tx = dj.sharded(dj.send_less(1.0, ratio=7, different_data=different_data), specs)
 
     def step(grads):
         params = optax.tree.zeros_like(grads)
         updates, state = tx.update(grads, tx.init(params), params)
-        return updates, dj.diagnostics(state)["agreement"], state[-1].outer[0][0]
+        return updates, dj.diagnostics(state)["agreement"]
 
-    updates, agreement, momentum = workers.spmd(step)(workers.shard(grads, specs=specs))
+    updates, agreement = workers.spmd(step)(workers.shard(grads, specs=specs))
     for bias in updates[1::2]:
         assert len({np.asarray(x.data).tobytes() for x in bias.addressable_shards}) == 1
-    # From parameters of 0, the mean change is the update without the momentum.
-    updates, moments = workers.gather((updates, momentum.momentum))
-    fade = 1 / 120 * 49 / 2
-    means = [
-        update[0] + fade * m[0] for update, m in zip(updates, moments, strict=True)
-    ]
+    means = [update[0] for update in workers.gather(updates)]
     of_changes = sum(np.sum(g**2) for g in grads) / N
     close(agreement, sum(np.sum(x**2) for x in means) / of_changes, rtol=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["dj.sharded", "dj.mesh_axes"])
+def test_split_tables_decay_and_whole_ones_stay_equal(how, standard_promotion):
+    """The period is 20, so the rule flattens and shortens."""
+    specs = [P("model"), P(None, "model"), P()]
+    tx = dj.send_less(optax.adamw(0.01, weight_decay=0.1), ratio=290)
+    start = [normal((8, 16), seed) for seed in range(3)]
+    is_used = (np.arange(8) % 2 == 0)[:, None]
+    grads = [is_used * normal((N, 8, 16), seed) for seed in range(3, 6)]
+
+    def trained(tx, params, grads):
+        def step(carry, _):
+            updates, state = tx.update(grads, carry[1], carry[0])
+            return (optax.apply_updates(carry[0], updates), state), None
+
+        return dj.scan(step, (params, tx.init(params)), length=40)[0][0]
+
+    if how == "dj.sharded":
+        workers = dj.Workers(N, inner={"model": 2})
+        found = workers.spmd(functools.partial(trained, dj.sharded(tx, specs)))(
+            workers.replicate(start, specs=specs), workers.shard(grads, specs=specs)
+        )
+    else:
+        mesh = jax.sharding.Mesh(
+            np.reshape(jax.devices(), (N, 2)), ("workers", "model")
+        )
+        rows = [P("workers", *spec) for spec in specs]
+
+        @jax.shard_map(mesh=mesh, in_specs=(specs, rows), out_specs=rows)
+        @dj.mesh_axes(model="model")
+        def mapped(params, grads):
+            return [x[None] for x in trained(tx, params, [g[0] for g in grads])]
+
+        found = jax.jit(mapped)(start, grads)
+    of_first = [x.data for x in found[2].addressable_shards if not x.index[0].start]
+    np.testing.assert_array_equal(*of_first)
+    for table, first in zip(jax.device_get(found), start, strict=True):
+        close(table[0, 1::2], 0.999**40 * first[1::2], rtol=1e-4)
+
+
+@pytest.mark.parametrize("num_workers", [1, N])
+def test_with_a_model_axis_only_our_clipping_is_accepted(num_workers):
+    """With one worker, the wrapper calls the optimizer directly."""
+    devices = np.reshape(jax.devices()[: 2 * num_workers], (num_workers, 2))
+    mesh, spec = jax.sharding.Mesh(devices, ("workers", "model")), P("workers", "model")
+
+    def first_update(clip):
+        tx = dj.send_less(optax.chain(clip(1.0), optax.sgd(1.0)), ratio=200)
+
+        @jax.shard_map(mesh=mesh, in_specs=spec, out_specs=spec)
+        @dj.mesh_axes(model="model")
+        def mapped(x):
+            return tx.update(x, tx.init(x), x)[0]
+
+        return jax.jit(mapped)(np.ones((num_workers, 4), "f4"))
+
+    with pytest.raises(ValueError, match=r"with dj\.clip_by_global_norm"):
+        first_update(optax.clip_by_global_norm)
+    close(first_update(dj.clip_by_global_norm), -0.5)
 
 
 def test_with_inner_axes_a_flattened_mix_of_arrays_stays_refused():
@@ -336,13 +397,13 @@ def test_the_period_follows_from_the_mean_size_of_an_entry():
         "large": jax.ShapeDtypeStruct((1000, 1000), "float32"),
         "small": jax.ShapeDtypeStruct((1000,), "bfloat16"),
     }
-    tx = dj.send_less(0.1, ratio=200, num_steps=None)
+    tx = dj.send_less(0.1, ratio=200)
     assert len(dj.communication_costs(tx, params, axis_sizes={"workers": 8})) == 14
 
 
 @pytest.mark.slow
 def test_the_traffic_is_seen_to_repeat_with_a_long_period_and_a_scalar():
-    """The count of exchanges, and the fading that follows from it, never repeat."""
-    tx = dj.send_less(0.1, ratio=4000, num_steps=10**6)
+    """The count of `for_workers`, and its bias correction, never repeat."""
+    tx = dj.send_less(optax.sgd(0.1), ratio=4000)
     params = jnp.ones(3), jnp.ones(())
     assert dj.communication_costs(tx, params, axis_sizes={"workers": 8}).period == 266

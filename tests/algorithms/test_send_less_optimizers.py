@@ -1,296 +1,283 @@
-"""`send_less` runs an optimizer as it is meant, or names the part and a remedy."""
+"""`send_less` and `for_workers` give an optimizer the steps of an all-reduce, or raise.
+
+In these tests, the gradient is a constant slope plus much noise. A run then ends near
+`(1 - decay) * START + progress * SLOPE`, and both numbers must be the all-reduce's.
+"""
 
 import functools
-import inspect
 
 import jax
-import jax.ad_checkpoint
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from sklearn.datasets import load_digits
 
 import decentral_jax as dj
-from decentral_jax.algorithms._send_less._gradient_scale import scale_response
-from decentral_jax.algorithms._send_less._shortened_steps import ShortenedSteps
-from tests.support.optax_optimizers import MOVING_AVERAGE, OPTIMIZERS, initial_params
+from benchmarks.support.master_weights import with_master_weights
+from decentral_jax.transforms._base._checked import states_in
+from tests.support.compressors import normal
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
-N = 4
-DECAY, CLIP = optax.add_decayed_weights(0.5), optax.clip_by_global_norm(1.0)
-SGD, ADAM, ADAMW = optax.sgd(0.1, 0.5), optax.adam(0.1), optax.adamw(0.1)
-# Optimizers that add a decay to the gradient, and the divisors of their steps.
-WITH_DECAY = {
-    "sgd": (optax.chain(DECAY, SGD), N),
-    "after the momentum": (optax.chain(optax.trace(0.5), DECAY, optax.scale(-0.1)), N),
-    "clipped": (optax.chain(optax.clip_by_global_norm(9), DECAY, SGD), N),
-    "guarded": (optax.apply_if_finite(optax.chain(optax.clip(9), DECAY, SGD), 3), N),
-    "injected": (
-        optax.inject_hyperparams(
-            lambda decay: optax.chain(optax.add_decayed_weights(decay), SGD)
-        )(0.5),
-        N,
-    ),
-    "adam": (optax.chain(DECAY, ADAM), 1),
+N, STEPS, SHAPE = 8, 420, (32, 32)
+START = {"kernel": normal(SHAPE), "bias": normal((32,), seed=1)}
+SLOPE = jax.tree.map(lambda x: np.sign(normal(x.shape, seed=2)), START)
+RING = dj.topology.ring(N)
+ALGORITHMS = {
+    "send_less": functools.partial(dj.send_less, ratio=30),
+    "for_workers": lambda optimizer: dj.d_psgd(dj.for_workers(optimizer), RING),
 }
 
 
-def send_less(optimizer, **options):
-    return dj.send_less(optimizer, ratio=200, num_steps=1000, **options)
+@functools.cache
+def gradients():
+    return jax.tree.map(lambda x: 8 * normal((N, STEPS, *x.shape), seed=3) - x, SLOPE)
 
 
-def first_update(tx, grads, params, **extra_args):
-    """Returns a worker's update before any exchange, when the agreement is 1 / N."""
+def trained(tx, dtype="float32", grads=None, shape=N):
+    """Returns the model to evaluate, in float32."""
+    workers = dj.Workers(shape, jax.devices()[:1])
 
-    def step(_):
-        return tx.update(grads, tx.init(params), params, **extra_args)[0]
+    def step(carry, grads):
+        params, state = carry
+        updates, state = tx.update(optax.tree.cast(grads, dtype), state, params)
+        return (optax.apply_updates(params, updates), state), None
 
-    updates = jax.jit(jax.vmap(step, axis_name="workers"))(jnp.zeros(N))
-    return jax.tree.map(lambda x: x[0], updates)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", WITH_DECAY)
-def test_a_decay_keeps_its_proportion_to_the_gradient(name, caplog):
-    optimizer, divisor = WITH_DECAY[name]
-    grads, params = jnp.array([3.0, -0.3]), jnp.array([1.0, 1.0])
-    expected = first_update(optimizer, grads, params) / divisor
-    found = first_update(send_less(optimizer), grads, params)
-    np.testing.assert_allclose(found, expected, rtol=1e-5)
-    assert "decay" not in caplog.text
+    start = optax.tree.cast(jax.tree.map(jnp.asarray, START), dtype)
+    grads = gradients() if grads is None else grads
+    grads = jax.tree.map(lambda x: x.reshape(*workers.shape, *x.shape[1:]), grads)
+    train = workers.spmd(lambda carry, grads: dj.scan(step, carry, grads)[0])
+    params, state = train(workers.replicate((start, tx.init(start))), grads)
+    return jax.tree.map(np.float32, workers.model(state, params))
 
 
-@pytest.mark.slow
-def test_each_array_keeps_its_own_kind_of_step():
-    optimizer = optax.partition({0: optax.chain(DECAY, SGD), 1: ADAMW}, [0, 1])
-    ones = [jnp.ones(2)] * 2
-    sgd, adamw = first_update(optimizer, ones, ones)
-    found = first_update(send_less(optimizer), ones, ones)
-    np.testing.assert_allclose(found, [sgd / N, adamw], rtol=1e-5)
+def decay_and_progress(model):
+    directions = np.stack([-START["kernel"].ravel(), SLOPE["kernel"].ravel()], 1)
+    return np.linalg.lstsq(directions, (model["kernel"] - START["kernel"]).ravel())[0]
 
 
-@pytest.mark.slow
-def test_sgd_with_weight_decay_reaches_the_optimum():
-    """It is at 1 / 1.5. Scaling only the gradient would lead to about 1 / 3."""
-    tx = dj.send_less(optax.chain(DECAY, optax.sgd(0.05)), ratio=30, num_steps=400)
-
-    def worker(noise):
-        def step(carry, noise):
-            params, state = carry
-            updates, state = tx.update(params - 1 + noise, state, params)
-            return (params + updates, state), None
-
-        params = jnp.zeros(512)
-        return jax.lax.scan(step, (params, tx.init(params)), noise)[0][0]
-
-    noise = 2 * np.random.default_rng(0).normal(size=(N, 400, 512)).astype("float32")
-    found = jax.jit(jax.vmap(worker, axis_name="workers"))(noise)
-    assert found.mean() == pytest.approx(1 / 1.5, abs=0.04)
+def assert_like(model, expected, is_flattened=False):
+    """The gains start at 1, and flattening turns the mean away from the slope."""
+    found, expected = map(decay_and_progress, (model, expected))
+    assert expected[1] > 0.05
+    np.testing.assert_allclose(found, expected, 0.22 if is_flattened else 0.12, 0.005)
 
 
-SCHEDULE_FREE = functools.partial(optax.contrib.schedule_free_sgd, 0.1)
-# Words of the warning, the optimizer, and the algorithm that the warning advises.
-WARNED = {
-    "clipping": (
-        "threshold",
-        optax.chain(CLIP, ADAM),
-        lambda: optax.chain(CLIP, send_less(ADAM)),
-    ),
-    "clipping of entries": (
-        "threshold",
-        optax.chain(optax.clip(1), SGD),
-        lambda: optax.chain(optax.clip(1), send_less(SGD)),
-    ),
-}
-# Optimizers with a decay that cannot be scaled, and the same without it.
-REFUSED = {
-    "schedule-free": (SCHEDULE_FREE(weight_decay=0.5), SCHEDULE_FREE()),
-    "lars": (optax.lars(0.1, weight_decay=0.5), optax.lars(0.1)),
+ADAMW = optax.adamw(2e-3, weight_decay=0.5)
+DECAY, SGD = optax.add_decayed_weights(2.0), optax.sgd(2e-4, momentum=0.5)
+ADAFACTOR = functools.partial(optax.adafactor, 2e-3, min_dim_size_to_factor=32)
+# The mean gradient has a norm of about 100, and a worker's own one of 260.
+CLIP = optax.clip_by_global_norm
+RIGHT = {
+    "decay in AdamW": ADAMW,
+    "decay in SGD": optax.chain(DECAY, SGD),
+    "decay before Adam": optax.chain(optax.add_decayed_weights(0.5), optax.adam(2e-3)),
+    "clipping that acts": optax.chain(CLIP(30), optax.sgd(2e-3)),
+    "clipping that does not act": optax.chain(CLIP(130), SGD),
+    "LARS with a decay": optax.lars(0.1, weight_decay=0.5),
+    "Adafactor": ADAFACTOR(),
+    "Adafactor with a decay": ADAFACTOR(weight_decay_rate=1e-3),
+    "schedule-free AdamW": optax.contrib.schedule_free_adamw(2e-3, weight_decay=0.5),
+    "schedule-free SGD": optax.contrib.schedule_free_sgd(1e-3, weight_decay=0.5),
+    "master weights in bfloat16": with_master_weights(ADAMW),
+    "follow_exchanges": dj.follow_exchanges(with_master_weights(ADAMW)),
+    "follow_exchanges in bfloat16": dj.follow_exchanges(with_master_weights(ADAMW)),
 }
 
 
-@pytest.mark.quick
-@pytest.mark.parametrize("name", REFUSED)
-def test_a_decay_that_would_be_too_strong_is_refused(name):
-    decaying, plain = REFUSED[name]
-    params = {"kernel": jnp.ones((2, 2))}
-    tx = send_less(decaying)
-    for _ in range(2):
-        with pytest.raises(ValueError, match="add the decay first"):
-            jax.eval_shape(tx.init, params)
-    jax.eval_shape(optax.chain(DECAY, send_less(plain)).init, params)
-    jax.eval_shape(send_less(decaying, outer="mean").init, params)
+def dtype_of(name):
+    return "bfloat16" if name.endswith("bfloat16") else "float32"
 
 
-@pytest.mark.quick
-@pytest.mark.parametrize("name", WARNED)
-def test_init_warns_once_and_the_remedy_is_silent(name, caplog):
-    words, optimizer, remedy = WARNED[name]
-    params = {"kernel": jnp.ones((2, 2))}
-    tx = send_less(optimizer)
-    for _ in range(2):
-        jax.eval_shape(tx.init, params)
-        (message,) = caplog.messages
-        assert words in message
-    jax.eval_shape(remedy().init, params)
-    assert len(caplog.messages) == 1
+@functools.cache
+def of_all_reduce(name):
+    return trained(dj.all_reduce_sgd(RIGHT[name]), dtype_of(name))
 
 
-@pytest.mark.quick
-@pytest.mark.parametrize("is_guarded", [False, True])
-@pytest.mark.parametrize("ordered", [False, True])
-def test_records_of_the_parameters_are_true_and_change_no_step(
-    is_guarded, ordered, caplog
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.parametrize("name", RIGHT)
+def test_it_decays_and_advances_as_after_an_all_reduce(name, algorithm):
+    model = trained(ALGORITHMS[algorithm](RIGHT[name]), dtype_of(name))
+    # In half precision, the period of `send_less` is 4.
+    is_flattened = (algorithm, dtype_of(name)) == ("send_less", "bfloat16")
+    assert_like(model, of_all_reduce(name), is_flattened)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.parametrize("weight_decay", [0.0, 0.1])
+def test_lamb_keeps_its_pace_in_much_noise_and_is_faster_in_less(
+    weight_decay, algorithm
 ):
-    calls = []
-
-    def record_norm(updates, state, params):
-        jax.debug.callback(lambda: calls.append(1), ordered=ordered)
-        return updates, jnp.linalg.norm(params)
-
-    recording = optax.GradientTransformation(lambda _: jnp.zeros([]), record_norm)
-    optimizer = optax.chain(DECAY, SGD, recording, MOVING_AVERAGE)
-    tx = ShortenedSteps(
-        optax.apply_if_finite(optimizer, 3) if is_guarded else optimizer
-    )
-    params = jnp.array([3.0, 4.0])
-    steps, state = jax.jit(tx.by(1 / N).update)(params, tx.init(params), params)
-    *_, momentum, norm, average = jax.tree.leaves(state)
-    np.testing.assert_allclose([-10 * steps, momentum], [1.5 * params / N] * 2, 1e-6)
-    np.testing.assert_allclose([norm, *average], [5, 3, 4], 1e-6)
-    jax.effects_barrier()
-    assert (len(calls), caplog.messages) == (1, [])
-
-
-def constrained(x):
-    mesh = jax.sharding.Mesh(jax.devices()[:1], "x")
-    return jax.lax.with_sharding_constraint(x, jax.NamedSharding(mesh, jax.P()))
-
-
-# Functions of the gradient `g` and the parameters `p`, whose result SGD receives. Each
-# doubles with its arguments, so a decay in it must be scaled with the gradient.
-SPELLINGS = {
-    "constraint": lambda g, p: constrained(g) + 0.5 * p,
-    "constraint on the parameters": lambda g, p: g + 0.5 * constrained(p),
-    "barrier": lambda g, p: optax.tree.add_scale(*barrier(g, p)),
-    "name": lambda g, p: jax.ad_checkpoint.checkpoint_name(g, "g") + 0.5 * p,
-    "device_put": lambda g, p: jax.device_put(g, jax.memory.Space.Device) + 0.5 * p,
-    "padding": lambda g, p: jnp.pad(g, 1)[1:-1] + 0.5 * p,
-    "reversal": lambda g, p: g[::-1][::-1] + 0.5 * p,
-    "indices": lambda g, p: g[jnp.arange(2)] + 0.5 * p,
-    "assignment": lambda g, p: g.at[0].set(0) + 0.5 * p,
-    "stack": lambda g, p: jnp.stack([g, g]).mean(0) + 0.5 * p,
-    "smoothing": lambda g, p: jnp.convolve(g, jnp.ones(2), "same") + 0.5 * p,
-    "transform": lambda g, p: jnp.fft.irfft(jnp.fft.rfft(g), 2) + 0.5 * p,
-    "running sum": lambda g, p: jnp.cumsum(g) + 0.5 * p,
-    "centralization": lambda g, p: g - g.mean() + 0.5 * p,
-    "difference": lambda g, p: g - -0.5 * p,
-    "nan_to_num": lambda g, p: jnp.nan_to_num(g) + 0.5 * p,
-    "loop": lambda g, p: jax.lax.map(lambda x: x[0] + 0.5 * x[1], (g, p)),
-    "branch": lambda g, p: jax.lax.cond(p[0] > 0, lambda: g, lambda: -g) + 0.5 * p,
-}
-
-
-def barrier(g, p):
-    g, p = jax.lax.optimization_barrier((g, p))
-    return g, 0.5, p
-
-
-@pytest.mark.quick
-@pytest.mark.parametrize("name", SPELLINGS)
-def test_each_spelling_of_a_decay_is_read(name, caplog):
-    optimizer = optax.chain(optax.stateless(SPELLINGS[name]), SGD)
-    grads, params = jnp.array([3.0, -0.3]), jnp.array([1.0, 1.0])
-    tx = ShortenedSteps(optax.with_extra_args_support(optimizer))
-    found, _ = jax.jit(tx.by(1 / N).update)(grads, tx.init(params), params)
-    expected, _ = jax.jit(optimizer.update)(grads, optimizer.init(params), params)
-    np.testing.assert_allclose(found, expected / N, rtol=1e-5)
-    assert tx.linear_leaves(params) == [True]
-    assert not caplog.messages
+    """It normalizes a momentum, which has less noise than the gradients."""
+    lamb = optax.lamb(1e-3, weight_decay=weight_decay)
+    noisier = jax.tree.map(lambda g, slope: 4 * (g + slope) - slope, gradients(), SLOPE)
+    for grads, (least, most) in (noisier, (0.8, 1.2)), (gradients(), (1.3, 1.6)):
+        found, expected = (
+            decay_and_progress(trained(make(lamb), grads=grads))
+            for make in (ALGORITHMS[algorithm], dj.all_reduce_sgd)
+        )
+        factors = found / expected if weight_decay else found[1:] / expected[1:]
+        assert ((least < factors) & (factors < most)).all(), factors
 
 
 @pytest.mark.slow
-def test_an_optimizer_that_needs_arguments_is_examined_in_its_first_step(caplog):
-    tx = send_less(optax.chain(CLIP, SGD, optax.contrib.reduce_on_plateau()))
-    tx.init(jnp.ones(2))
-    assert not caplog.records
-    first_update(tx, jnp.ones(2), jnp.ones(2), value=jnp.ones([]))
-    assert "threshold" in caplog.text
+def test_without_the_wrapper_adam_advances_less_than_half_as_far():
+    found = decay_and_progress(trained(dj.d_psgd(ADAMW, RING)))
+    assert found[1] < decay_and_progress(of_all_reduce("decay in AdamW"))[1] / 2
 
 
-# They need arguments that no step here passes, or parameters of their own kind.
-NOT_TRACED = "lbfgs", "linesearch", "lookahead", "private", "dpsgd", "sam", "sophia"
-NOT_TRACED += "hutchinson", "polyak", "momo", "plateau"
-WITH_THRESHOLD = (
-    "adaptive_grad_clip",
-    "clip",
-    "clip_by_block_rms",
-    "clip_by_global_norm",
-)
-
-
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", [x for x in OPTIMIZERS if not any(word in x for word in NOT_TRACED)]
+    "name", ["decay in AdamW", "schedule-free AdamW", "follow_exchanges"]
 )
-def test_optimizers_with_default_arguments_get_their_parameters_as_they_are(name):
-    """So their numbers are those of 55e4256. Only clipping gets a warning."""
-    tx, params = OPTIMIZERS[name](), initial_params(name)
-    response = scale_response(tx.update, params, tx.init(params), params)
-    assert not any(response.adds_decay)
-    assert response.has_threshold == (name in WITH_THRESHOLD)
-
-
-WITH_DECAY_ARGUMENT = {
-    name: function
-    for module in (optax, optax.contrib)
-    for name, function in vars(module).items()
-    if inspect.isfunction(function) and not any(word in name for word in NOT_TRACED)
-    if {"learning_rate", "weight_decay"}
-    <= inspect.signature(function).parameters.keys()
-}
-ADDING = "adadelta", "cocob", "dog", "dowg", "lars", "madgrad", "schedule_free_sgd"
-
-
-@pytest.mark.parametrize("name", WITH_DECAY_ARGUMENT)
-def test_a_decoupled_decay_is_not_scaled(name):
-    """It would become too weak."""
-    tx = WITH_DECAY_ARGUMENT[name](learning_rate=0.1, weight_decay=0.1)
-    params = initial_params(name)
-    response = scale_response(tx.update, params, tx.init(params), params)
-    assert any(response.adds_decay) == (name in ADDING)
-    # Only Adadelta reads the parameters for nothing else.
-    assert all(response.reads_params) == (name != "adadelta")
-
-
-def test_a_penalty_that_is_not_proportional_is_refused():
-    """Scaling the parameters would not scale this one."""
-    add_l1 = optax.stateless(lambda grads, params: grads + 0.1 * jnp.sign(params))
-    with pytest.raises(ValueError, match="add the decay first"):
-        send_less(optax.chain(add_l1, SGD)).init(jnp.ones(2))
+def test_the_outer_step_makes_up_for_shortened_local_steps(name):
+    """Also if the optimizer holds a model, whose steps are not shortened."""
+    model = trained(dj.send_less(RIGHT[name], ratio=200))
+    assert_like(model, of_all_reduce(name), is_flattened=True)
 
 
 @pytest.mark.slow
-def test_in_a_short_run_of_sgd_the_plain_mean_has_the_all_reduces_loss(optimized):
-    """The default rule shortens the steps, and its momentum has no time to build up."""
-    curvatures = np.geomspace(0.01, 1, 256, dtype="float32")
-    noise = np.random.default_rng(0).standard_normal((8, 100, 256), np.float32)
-    sgd = optax.sgd(optax.cosine_decay_schedule(0.05, 100), momentum=0.9)
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_a_projection_is_refused_and_the_remedy_works(algorithm):
+    def project(update, x, start):
+        return jnp.clip(x + update, start - 0.2, start + 0.2) - x
 
-    def loss(tx):
-        def step(carry, noise):
-            x, state = carry
-            updates, state = tx.update(curvatures * x + noise / 2, state, x)
-            return (x + updates, state), None
+    projection = optax.stateless(lambda *trees: jax.tree.map(project, *trees, START))
+    with pytest.raises(ValueError, match="wrap only the part that takes the step"):
+        trained(ALGORITHMS[algorithm](optax.chain(ADAMW, projection)))
+    remedy = optax.chain(dj.for_workers(ADAMW), projection)
+    outer = {"send_less": ALGORITHMS["send_less"], "for_workers": gossip}[algorithm]
+    model = trained(outer(remedy))
+    assert np.abs(model["kernel"] - START["kernel"]).max() < 0.21
+    assert_like(model, trained(dj.all_reduce_sgd(optax.chain(ADAMW, projection))))
 
-        def run(noise):
-            return dj.scan(step, (jnp.ones(256), tx.init(jnp.ones(256))), noise)[0][0]
 
-        with jax.numpy_dtype_promotion("standard"):
-            model = np.mean(jax.jit(jax.vmap(run, axis_name="workers"))(noise), 0)
-        return curvatures @ model**2
+def gossip(optimizer):
+    return dj.d_psgd(optimizer, RING, order="adapt_then_combine")
 
-    together = loss(dj.all_reduce_sgd(sgd))
-    options = {"ratio": 16, "num_steps": 100}
-    assert loss(dj.send_less(sgd, outer="mean", **options)) < 1.1 * together
-    assert loss(dj.send_less(sgd, **options)) > 1.5 * together
+
+IN_HUBS = {
+    "all_reduce_sgd": functools.partial(dj.all_reduce_sgd, axis_name="worker"),
+    "error_feedback": lambda optimizer: optax.chain(
+        dj.error_feedback(dj.compression.identity(), axis_name="worker"), optimizer
+    ),
+}
+HUBS = {"hub": 4, "worker": 2}
+between_hubs = functools.partial(dj.send_less, ratio=30, axis_name="hub")
+
+
+@pytest.mark.parametrize("name", IN_HUBS)
+def test_an_average_of_gradients_inside_is_refused(name):
+    with pytest.raises(ValueError, match=r"average first.*or wrap only the part"):
+        trained(between_hubs(IN_HUBS[name](ADAMW)), shape=HUBS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "tx",
+    [
+        optax.chain(dj.average_gradients(axis_name="worker"), between_hubs(ADAMW)),
+        between_hubs(IN_HUBS["all_reduce_sgd"](dj.for_workers(ADAMW))),
+    ],
+    ids=["average first", "wrap only the step"],
+)
+def test_the_remedies_for_an_average_inside_work(tx):
+    assert_like(trained(tx, shape=HUBS), of_all_reduce("decay in AdamW"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "make",
+    [*ALGORITHMS.values(), functools.partial(dj.send_less, ratio=200)],
+    ids=[*ALGORITHMS, "ratio 200"],
+)
+def test_a_frozen_leaf_keeps_its_bits(make):
+    kinds = {"kernel": optax.set_to_zero(), "bias": ADAMW}
+    model = trained(make(optax.partition(kinds, {name: name for name in kinds})))
+    # The mean of equal models, which this is, may be rounded.
+    np.testing.assert_allclose(model["kernel"], START["kernel"], rtol=3e-7)
+    assert np.abs(model["bias"] - START["bias"]).mean() > 0.1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["decay in AdamW", "decay in SGD"])
+@pytest.mark.parametrize(
+    "make",
+    [*ALGORITHMS.values(), functools.partial(dj.send_less, ratio=200)],
+    ids=[*ALGORITHMS, "ratio 200"],
+)
+def test_unused_rows_decay_as_on_one_machine(make, name):
+    is_used = (np.arange(32) % 2 == 0)[:, None]
+    grads = gradients() | {"kernel": is_used * gradients()["kernel"]}
+    found = trained(make(RIGHT[name]), grads=grads)["kernel"][1::2]
+    alone = jax.tree.map(lambda x: x[:1], grads)
+    expected = trained(RIGHT[name], grads=alone, shape=1)["kernel"][1::2]
+    assert np.abs(expected).mean() < 0.8 * np.abs(START["kernel"]).mean()
+    np.testing.assert_allclose(found, expected, rtol=1e-3)
+
+
+ALLOWING_FOR_NOISE = {
+    "for_workers": (dj.for_workers(ADAMW), 1),
+    "in a chain": (optax.chain(CLIP(1e9), dj.for_workers(ADAMW)), 1),
+    "worker_adamw": (dj.worker_adamw(2e-3, weight_decay=0.5), 0),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ALLOWING_FOR_NOISE)
+def test_nothing_is_wrapped_twice(name):
+    optimizer, wrappers = ALLOWING_FOR_NOISE[name]
+    tx = dj.send_less(optimizer, ratio=30)
+    found = states_in(jax.eval_shape(tx.init, START), dj.ForWorkersState)
+    assert len(found) == wrappers
+    assert not states_in([x.inner_state for x in found], dj.ForWorkersState)
+    assert_like(trained(tx), of_all_reduce("decay in AdamW"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "make",
+    [dj.all_reduce_sgd, functools.partial(dj.send_less, ratio=30, streaming=True)],
+    ids=["all-reduce", "flat rule"],
+)
+def test_the_wrapper_does_nothing_where_the_algorithm_makes_up_for_the_noise(make):
+    found, expected = (trained(make(x)) for x in (dj.for_workers(ADAMW), ADAMW))
+    np.testing.assert_allclose(found["kernel"], expected["kernel"], atol=1e-5)
+
+
+@functools.cache
+def loss_on_digits(make, num_workers):
+    """Returns the held-out loss of a small network after 300 steps of SGD."""
+    images, labels = load_digits(return_X_y=True)
+    order = np.random.default_rng(0).permutation(len(labels))
+    images, labels = np.float32(images / 16)[order], np.int32(labels)[order]
+    tx = make(optax.sgd(optax.warmup_cosine_decay_schedule(0, 0.03, 15, 300), 0.9))
+    workers = dj.Workers(num_workers, jax.devices()[:1])
+
+    def loss(params, images, labels):
+        logits = jax.nn.relu(images @ params[0]) @ params[1]
+        return optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean()
+
+    @workers.spmd
+    def step(params, state, batch):
+        updates, state = tx.update(jax.grad(loss)(params, *batch), state, params)
+        return optax.apply_updates(params, updates), state
+
+    rng = np.random.default_rng(0)
+    params = [rng.standard_normal(x, np.float32) / 8 for x in ((64, 64), (64, 10))]
+    params, state = workers.replicate((params, tx.init(params)))
+    batches = dj.data.Loader((images[400:], labels[400:]), workers, 4)
+    for _ in range(300):
+        params, state = step(params, state, next(batches))
+    return float(loss(workers.model(state, params), images[:400], labels[:400]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("streaming", [False, True])
+def test_a_short_run_of_sgd_keeps_most_of_the_gain_of_an_all_reduce(streaming):
+    one, all_reduce = (loss_on_digits(dj.all_reduce_sgd, n) for n in (1, N))
+    make = functools.partial(dj.send_less, ratio=30, num_steps=300, streaming=streaming)
+    assert one - loss_on_digits(make, N) > 0.7 * (one - all_reduce) > 0

@@ -1,7 +1,6 @@
 """`send_less` with `streaming=True`: its rule, its bytes, and resumed runs."""
 
 import functools
-import math
 import re
 
 import jax
@@ -10,19 +9,13 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx
-from jax.sharding import PartitionSpec as P
 
 import decentral_jax as dj
+from decentral_jax.algorithms._send_less._flat import flat_turns
 from decentral_jax.checkpoints import Checkpoints
+from tests.reference import flat_streaming, for_workers, send_less
 from tests.support.compressors import normal
-from tests.support.streaming_runs import (
-    RATE,
-    assert_equal_runs,
-    expected,
-    fragments_of,
-    problem,
-    run,
-)
+from tests.support.streaming_runs import RATE, problem, run
 
 streaming = functools.partial(dj.send_less, streaming=True)
 quick = pytest.mark.quick
@@ -40,41 +33,22 @@ def costs(tx, params, n):
 @pytest.mark.parametrize(
     ("n", "ratio", "different_data", "layout"),
     [
-        (8, 35, False, "folded_2"),
-        (2, 35, False, "shard_map"),
-        (4, 18, True, "pmap"),
+        (8, 16, False, "folded_2"),
+        (4, 8, True, "pmap"),
     ],
 )
 def test_sgd_equals_the_reference(n, ratio, different_data, layout, x64):
-    """Each of these ratios gives three fragments, one per step."""
-    shapes = [(20, 128), (4, 128)]
+    shapes, turns = [(24, 8), (3, 8, 8)], (5, 5)
+    assert flat_turns(abstract(shapes), 16) == turns
     start, targets = problem(shapes, n, 14)
     optimizer = optax.chain(optax.add_decayed_weights(0.1), optax.sgd(RATE, 0.5))
     tx = streaming(optimizer, ratio=ratio, num_steps=100, different_data=different_data)
-    wanted = expected(
-        *(start, targets, fragments_of(shapes, 3), 3),
-        num_steps=100,
-        momentum=0.5,
-        decay=0.1,
-        is_shortened=True,
-        corrected_leaves=list(map(math.prod, shapes)) if different_data else None,
+    wanted = send_less.with_flat_rule(
+        *(flat_streaming, lambda t, i, x: x - targets[i, t], start, n),
+        *(for_workers.sgd(RATE, 0.5, 0.1), 14, shapes, turns, 100, different_data),
     )
-    assert_equal_runs(run(tx, shapes, start, targets, layout=layout), wanted)
-
-
-@pytest.mark.slow
-def test_each_leaf_follows_the_rule_of_its_optimizer(x64):
-    """Steps that do not grow with the gradient get the rule of `stream_changes`."""
-    shapes = [(6, 128), (6, 128)]
-    start, targets = problem(shapes, 4, 10)
-    signs = optax.sign_sgd(0.01)
-    mixed = optax.partition({"a": signs, "b": optax.sgd(RATE)}, ["a", "b"])
-    exchange = dj.stream_changes(period=3, fragments=3)
-    found = run(streaming(mixed, ratio=35, num_steps=None), shapes, start, targets)
-    plain = run(optax.chain(mixed, exchange), shapes, start, targets)
-    first, second = np.split(np.abs(found.params - plain.params), 2, axis=2)
-    assert first.max() < 1e-12
-    assert second.max() > 0.1
+    found = run(tx, shapes, start, targets, layout=layout)
+    np.testing.assert_allclose(found.params, wanted[1:], rtol=0, atol=1e-9)
 
 
 WIDTH = 768
@@ -91,16 +65,15 @@ GPT_2 = [(50257, WIDTH), (1024, WIDTH), *LAYER * 12, (WIDTH,), (WIDTH,)]
         pytest.param(GPT_2, 30, 8, "float32", marks=pytest.mark.slow),
         pytest.param(GPT_2, 200, 64, "bfloat16", marks=pytest.mark.slow),
         pytest.param(GPT_2, 720, 8, "float32", marks=pytest.mark.slow),
-        # The levels of such short rows take more bytes than their entries.
         pytest.param([(4096, 16)] * 2, 200, 8, "float32", marks=quick),
     ],
 )
-def test_all_steps_send_the_same_bytes_and_meet_the_ratio(shapes, ratio, n, dtype):
+def test_all_messages_have_the_same_bytes_and_meet_the_ratio(shapes, ratio, n, dtype):
     params = abstract(shapes, dtype)
     sent = costs(streaming(RATE, ratio=ratio, num_steps=10_000), params, n).bytes_sent
     whole = costs(dj.all_reduce_sgd(RATE), params, n).bytes_sent.mean()
-    assert sent.min() == sent.max()
-    assert ratio <= whole / sent[0] < 1.5 * ratio
+    assert set(sent) <= {0, sent.max()}
+    assert 0.95 * ratio <= whole / sent.mean() < 1.5 * ratio
 
 
 @pytest.mark.slow
@@ -109,61 +82,35 @@ def test_the_correction_for_different_data_counts_toward_the_ratio():
     tx = streaming(RATE, ratio=200, num_steps=10_000, different_data=True)
     sent = costs(tx, params, 8).bytes_sent
     whole = costs(dj.all_reduce_sgd(RATE), params, 8).bytes_sent.mean()
-    assert 200 <= whole / sent.mean() < 250
+    assert 200 / 1.02 <= whole / sent.mean() < 250
     assert (sent > sent.min()).sum() == 1
 
 
-@pytest.mark.parametrize(
-    ("ratio", "num_steps"),
-    [(200, 14), pytest.param(200, 20, marks=quick), (30, 3), (1e12, 50)],
-)
-def test_a_run_too_short_to_exchange_all_fragments_is_refused(ratio, num_steps):
-    """Short rows make the period longer than without streaming."""
-    params = abstract([(1024, 32)])
-    with pytest.raises(ValueError, match=f"num_steps={num_steps}") as error:
-        costs(streaming(RATE, ratio=ratio, num_steps=num_steps), params, 4)
+@pytest.mark.parametrize("different_data", [False, True])
+@pytest.mark.parametrize(("ratio", "num_steps"), [(200, 14), (60, 3), (1e12, 50)])
+def test_a_run_too_short_to_exchange_all_fragments_is_refused(
+    ratio, num_steps, different_data
+):
+    def first_state(ratio):
+        options = {"num_steps": num_steps, "different_data": different_data}
+        tx = streaming(RATE, ratio=ratio, **options)
+        return jax.eval_shape(tx.init, abstract([(1024, 32)]))
+
+    named = re.escape(f"with ratio={ratio:g}, a run of num_steps={num_steps}")
+    with pytest.raises(ValueError, match=named) as error:
+        first_state(ratio)
     (remedy,) = re.findall(r"pass ratio=(\d+)", str(error.value))
-    costs(streaming(RATE, ratio=int(remedy), num_steps=num_steps), params, 4)
+    first_state(int(remedy))
     with pytest.raises(ValueError, match="train longer"):
-        costs(streaming(RATE, ratio=1.2 * int(remedy), num_steps=num_steps), params, 4)
+        first_state(1.2 * int(remedy) + 1)
 
 
 @pytest.mark.slow
-def test_split_arrays_give_the_results_of_whole_ones(standard_promotion):
-    """With one fragment, the rows of each device are blocks of the whole array.
-
-    The diagnostics count the bias once per device, so the whole model has it twice.
-    """
-    params = {"kernel": normal((8, 32)), "bias": normal((32,), seed=1)}
-    grads = jax.tree.map(lambda x: normal((2, *x.shape), seed=2), params)
-    specs = {"kernel": P("fsdp"), "bias": P()}
-    tx = streaming(optax.sign_sgd(0.01), ratio=2, num_steps=None)
-
-    def trained(tx, workers, params, grads, **options):
-        def train(params, grads):
-            def step(carry, _):
-                updates, state = tx.update(grads, carry[1], carry[0])
-                return (optax.apply_updates(carry[0], updates), state), None
-
-            return jax.lax.scan(step, (params, tx.init(params)), length=4)[0]
-
-        start = workers.replicate(params, **options)
-        return workers.gather(workers.spmd(train)(start, workers.shard(grads)))
-
-    devices = jax.devices()[:4]
-    split = dj.Workers(2, devices, inner={"fsdp": 2})
-    found, state = trained(dj.sharded(tx, specs), split, params, grads, specs=specs)
-    twice = [tree | {"copy": tree["bias"]} for tree in (params, grads)]
-    wanted, whole = trained(tx, dj.Workers(2, devices[:2]), *twice)
-    for name in params:
-        np.testing.assert_allclose(found[name], wanted[name], atol=1e-5)
-    for name, number in dj.diagnostics(whole).items():
-        np.testing.assert_allclose(dj.diagnostics(state)[name], number, rtol=1e-3)
-
-
-@pytest.mark.slow
-def test_a_module_of_nnx_takes_the_same_steps_as_its_arrays(standard_promotion):
-    tx = streaming(optax.adamw(0.01), ratio=20, num_steps=100)
+@pytest.mark.parametrize("is_streamed", [False, True])
+def test_a_module_of_nnx_takes_the_same_steps_as_its_arrays(
+    is_streamed, standard_promotion
+):
+    tx = dj.send_less(optax.adamw(0.01), ratio=20, streaming=is_streamed)
     model = nnx.Linear(32, 16, use_bias=False, rngs=nnx.Rngs(0))
     kernel, grads = model.kernel[...], normal((2, 32, 16))
     workers = dj.Workers(2, jax.devices()[:1])
@@ -232,7 +179,10 @@ def test_weights_loaded_after_init_are_the_common_model():
 def test_a_resumed_run_goes_on_as_if_it_had_always_had_its_settings(
     ratio, num_steps, n, tmp_path
 ):
-    """On other workers, the momentum starts anew, but fades at the right step."""
+    """On other workers, the momentum starts anew, but fades at the right step.
+
+    With another ratio, it still holds the gain of the earlier period at first.
+    """
     before = streaming(RATE, ratio=100, num_steps=600)
     after = streaming(RATE, ratio=ratio, num_steps=num_steps)
     workers, state = fresh(before)
@@ -245,16 +195,4 @@ def test_a_resumed_run_goes_on_as_if_it_had_always_had_its_settings(
     always, wanted = train(after, train(after, like, 150)[0], 250)
     np.testing.assert_array_equal(state[1][-1].count, always[1][-1].count)
     for steps in (slice(0, 140), slice(140, 250))[n != 4 :]:
-        assert found[steps].sum() == pytest.approx(wanted[steps].sum(), rel=0.1)
-
-
-@pytest.mark.slow
-def test_a_lower_ratio_does_not_inflate_the_correction_of_drift():
-    """Its sum of 24 gradients must not count as one of 4."""
-    before, after = (
-        streaming(RATE, ratio=x, num_steps=None, different_data=True) for x in (200, 24)
-    )
-    state, _ = train(before, fresh(before)[1], 20)
-    state, _ = train(after, state, 4)
-    correction = np.asarray(state[1][0].inner.correction).mean((1, 2)) * [1, -1, 1, -1]
-    assert ((correction > 0.02) & (correction < 0.04)).all()  # the drift is 0.03
+        assert found[steps].sum() == pytest.approx(wanted[steps].sum(), rel=0.15)

@@ -238,7 +238,7 @@ def test_send_less_has_the_bits_of_native_collectives(
         return LAYOUTS[layout](trained(tx, weighted))(targets_of(N))
 
     found = run()
-    assert np.all(dj.diagnostics(found[1])["residual"] > 0)
+    assert np.all(dj.diagnostics(found[1])["agreement"] > 0)
     monkeypatch.setattr(devices, "saves_hops", lambda _: False)
     assert_same_bits(found, run())
 

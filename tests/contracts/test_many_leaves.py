@@ -23,8 +23,12 @@ MOST = {"arc_top_k": 70, "apam_delayed": 90}
 MOST |= dict.fromkeys(["diloco", "noloco", "diloco_fragments"], 25)
 MOST |= dict.fromkeys(["diloco_streaming", "noloco_streaming"], 25)
 MOST["worker_adamw"] = 35  # Like those of optax, this optimizer takes each leaf alone.
-MOST["send_less_flat"] = 35  # It cuts each leaf into tiles.
-MOST["send_less_streaming"] = 45
+# So does `for_workers`, with about 35 equations beside those of its optimizer.
+MOST |= {"for_workers": 75, "send_less": 65, "send_less_long_period": 100}
+# To flatten, these cut each leaf into tiles.
+MOST |= dict.fromkeys(["send_less_different_data", "send_less_weak_correction"], 30)
+MOST |= dict.fromkeys(["send_less_flat", "send_less_flat_different_data"], 35)
+MOST |= {"send_less_streaming": 45, "send_less_streaming_different_data": 50}
 
 
 def model(leaves):

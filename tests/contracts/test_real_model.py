@@ -24,11 +24,6 @@ pytestmark = pytest.mark.slow
 # Of the all-reduce's movement.
 TOLERANCE = 0.25
 RECIPES = "adamw", "adamw without decay of tables", "sgd"
-# These end at 0.27 and 0.25, and must not get worse.
-NEAR_MISSES = {
-    ("streaming", RECIPES[1], "coefficients"): 0.3,
-    ("different_data", "adamw", "coefficients"): 0.28,
-}
 
 
 def take_step(tx, carry, batch):
@@ -105,13 +100,9 @@ def trained(method, recipe):
 
 def expected_failure(method, recipe, array):
     """Returns why a rule misses a case by far."""
-    if "streaming" in method or "flat" in method:
-        return None
     is_idle = array in ("unused rows", "idle expert")
     if is_idle and method == "sites" and recipe != "sgd":
         return "the outer step of format 1 rescales whole arrays"
-    if is_idle and recipe == "adamw":
-        return "rows that only decay are rescaled with the trained ones"
     return None
 
 
@@ -132,4 +123,4 @@ def test_an_array_ends_near_that_of_the_all_reduce(method, recipe, array):
     expected = trained("all-reduce", recipe)[array]
     distance = np.linalg.norm(trained(method, recipe)[array] - expected)
     movement = np.linalg.norm(expected - real_model.parts(START)[array])
-    assert distance <= NEAR_MISSES.get((method, recipe, array), TOLERANCE) * movement
+    assert distance <= TOLERANCE * movement

@@ -112,6 +112,7 @@ def idle_drift(tx, shape=8, scale=1e6):
 # These hold no estimate of a gradient, but their idle entries take a slow random walk.
 WANDERING = {
     "powersgd": "the mean of large residuals has rounding errors above Adam's eps",
+    "send_less_different_data": "nobody keeps what flattening makes of rounding errors",
 }
 
 

@@ -104,8 +104,6 @@ def test_unequal_weights_pass_the_checks_of_spmd(name):
 @pytest.mark.parametrize(
     ("outer", "streaming"),
     [
-        ("adaptive", False),
-        ("adaptive", True),
         ("mean", False),
         ("flat", False),
         ("flat", True),

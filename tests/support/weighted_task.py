@@ -50,11 +50,8 @@ class Entrant(NamedTuple):
     tolerance: float = 0.15
 
 
-def _send_less(tolerance=0.15, **options) -> Entrant:
-    return Entrant(
-        lambda base: dj.send_less(base, num_steps=STEPS, **options),
-        tolerance=tolerance,
-    )
+def _send_less(**options) -> Entrant:
+    return Entrant(lambda base: dj.send_less(base, num_steps=STEPS, **options))
 
 
 ENTRANTS = {
@@ -89,10 +86,8 @@ ENTRANTS = {
     ),
     "local_sgd": Entrant(lambda base: dj.local_sgd(base, period=8, fragments=2)),
     "send_less": _send_less(ratio=60),
-    "send_less, mean": _send_less(ratio=60, outer="mean"),
     "send_less, flat": _send_less(ratio=24, outer="flat"),
-    "send_less, streaming": _send_less(0.35, ratio=24, streaming=True),
-    "send_less, flat, streaming": _send_less(ratio=24, outer="flat", streaming=True),
+    "send_less, streaming": _send_less(ratio=24, streaming=True),
 }
 
 OPTIMIZERS = {

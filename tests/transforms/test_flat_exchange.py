@@ -145,6 +145,22 @@ def test_the_rule_warns_of_kernels_with_the_channels_first(shape, warnings):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "remedy", [{"outer": "flat", "streaming": True}, {}], ids=["streaming", "default"]
+)
+@pytest.mark.parametrize(
+    ("shape", "workers"), [((1, 32, 32), 8), ((9, 32, 32), 32), ((64, 64, 3, 3), 2)]
+)
+def test_the_remedies_for_padding_meet_the_ratio(shape, workers, remedy, no_warnings):
+    params = jax.ShapeDtypeStruct(shape, "float32")
+    whole, less = (
+        dj.communication_costs(tx, params, axis_sizes={"workers": workers})
+        for tx in (dj.all_reduce_sgd(0.1), dj.send_less(0.1, ratio=30, **remedy))
+    )
+    assert whole.bytes_per_step / less.bytes_per_step > 0.7 * 30
+
+
+@pytest.mark.slow
 def test_send_less_runs_the_optimizer_as_it_is():
     shape = 2, 256
     start, targets = problem([shape], 4, 12)
@@ -160,7 +176,8 @@ def test_send_less_runs_the_optimizer_as_it_is():
     ("options", "message"),
     [
         ({"outer": "flatter"}, "outer"),
-        ({"outer": "flat", "different_data": True}, "leave out one of these"),
+        ({"outer": "adaptive"}, "outer"),
+        ({"outer": "mean", "streaming": True}, "leave out one of these"),
         ({"outer": "flat", "num_steps": 3}, "pass a ratio of at most"),
     ],
 )
