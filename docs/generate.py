@@ -140,7 +140,7 @@ def gossip() -> str:
 def local_steps() -> str:
     """Returns the algorithms with steps that send nothing."""
     return algorithms(
-        algorithm(dj.send_less, ratio=200, num_steps=10_000),
+        algorithm(dj.send_less, ratio=200),
         algorithm(dj.local_sgd, period=16),
         algorithm(dj.scaffold, period=16),
         algorithm(dj.slowmo, period=16),
@@ -167,7 +167,8 @@ REPLACED = {
     "dj.asynchronous(optax.sgd(0.1), trace)": ("undone", "undone"),
     "dj.cser(0.1, compressor)": ("kept", "undone"),
     "dj.sparta(0.1, compressor)": ("kept", "undone"),
-    'dj.send_less(0.1, ratio=2, num_steps=15, outer="flat", streaming=True)': (
+    "dj.send_less(0.1, ratio=400)": ("amplified", "kept"),
+    "dj.send_less(0.1, ratio=2, num_steps=15, streaming=True)": (
         "mostly kept",
         "mostly kept",
     ),

@@ -126,6 +126,13 @@ def test_idle_entries_stay_in_every_algorithm_if_the_loss_is_large(name, request
     assert idle_drift(tx, algorithm.shape) < 0.02
 
 
+@pytest.mark.slow
+def test_they_walk_only_slowly_in_a_long_period_of_send_less():
+    """docs/reference/send_less.md has this figure."""
+    tx = dj.send_less(optax.adam(0.01, b2=0.9), ratio=200)
+    assert idle_drift(tx) < 0.25
+
+
 SIGN, LONG_RING = dj.compression.sign(), dj.topology.ring(8)
 ADAM = optax.adam(0.01, b2=0.9)
 COMPRESSED = {

@@ -58,10 +58,10 @@ def send_less(
 ) -> Optimizer:
     r"""Sends about `ratio` times fewer bytes than ordinary data-parallel training.
 
-    Pass the optimizer of your all-reduce, with all its settings. The workers take local
-    steps with it, inside `dj.for_workers`. Every
-    :math:`H = \lceil \text{ratio} / 15.06 \rceil` steps, they compress the changes of
-    their models to two bits per parameter, and apply the mean change.
+    The workers take local steps, compress the changes of their models to two bits per
+    parameter, and apply the mean change. They exchange every
+    :math:`H = \lceil \text{ratio} / 15.06 \rceil` steps. Pass the optimizer of your
+    all-reduce, with all its settings; it runs inside `dj.for_workers`.
 
     The more gradients a period has, the more this rule evens out the singular values of
     that change, as Muon does. Beyond 64 gradients, it also shortens the local steps,
@@ -99,7 +99,7 @@ def send_less(
       TypeError, ValueError: If an argument is invalid. The algorithm's `init` raises a
         ValueError if `optimizer` cannot work with averaging, as Prodigy cannot, or if
         `num_steps` is less than the period. With `streaming=True`, `num_steps` must
-        exceed the period.
+        exceed the period. `update` raises one for what `dj.for_workers` refuses.
 
     Example:
       >>> import decentral_jax as dj, optax
