@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral_jax._core.keys import is_key
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.ties import objects_of
 from decentral_jax.comparison._state import State, is_number
@@ -60,11 +61,17 @@ def next_state(
     is_changed = [*map(_is_changed, state, before)]
     # The gradient of an nnx model can look like that model, and be among the results.
     wanted = [i for i, x in enumerate(state) if not (is_changed[i] and _is_of_nnx(x))]
+    # Only their places tell the state from other results that look like it.
+    is_first = all(
+        result_kinds[i : i + 1] == [kinds[i]]
+        for i in wanted
+        if kinds[i] in result_kinds
+    )
     new = list(state)
     for kind in {kinds[i] for i in wanted}:
         places = [i for i in wanted if kinds[i] == kind]
         found = [i for i, other in enumerate(result_kinds) if other == kind]
-        if len(found) > len(places) and set(places) <= set(found):
+        if found and is_first:
             found = places
         if len(found) == len(places):
             for place, i in zip(places, found, strict=True):
@@ -127,7 +134,7 @@ def _bound(
 def _kind(x: Any) -> Hashable:
     """Returns what an argument has in common with its new value."""
     if is_array(x) or is_number(x):
-        return np.shape(x), jnp.issubdtype(jnp.result_type(x), jnp.inexact)
+        return np.shape(x), is_key(x), jnp.issubdtype(jnp.result_type(x), jnp.inexact)
     return tuple(
         (jax.tree_util.keystr(path), getattr(node, "shape", ()), is_state_of_tx(node))
         for path, node in jax.tree.leaves_with_path(x, is_state_of_tx)

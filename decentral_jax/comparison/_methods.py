@@ -15,6 +15,7 @@ from decentral_jax.algorithms import all_reduce_sgd, detag, send_less
 from decentral_jax.workers import Workers
 
 ALONE = "one worker"
+ONE_MACHINE = "one machine"  # which computes the whole batch
 ALL_REDUCE = "all-reduce"
 RATIOS = 30, 200  # of `send_less`, if the user names no methods
 
@@ -111,7 +112,7 @@ def own_methods(methods: Any) -> dict[str, Method]:
             f"methods must map names to functions, got {methods!r}: pass, for example, "
             '{"local": lambda rate: dj.local_sgd(rate, period=4)}.'
         )
-    if taken := sorted({ALONE, ALL_REDUCE} & methods.keys()):
+    if taken := sorted({ALONE, ONE_MACHINE, ALL_REDUCE} & methods.keys()):
         raise ValueError(
             f"methods must not have the name {taken[0]!r}, which is that of a baseline "
             "that always runs: leave that method out, or rename it."

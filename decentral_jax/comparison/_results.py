@@ -10,11 +10,11 @@ import numpy as np
 
 from decentral_jax._core.wording import counted
 from decentral_jax.comparison import _times
-from decentral_jax.comparison._methods import ALL_REDUCE, ALONE, Rate
+from decentral_jax.comparison._methods import ALL_REDUCE, ALONE, ONE_MACHINE, Rate
 from decentral_jax.comparison._plot import figure_of
 from decentral_jax.comparison._runs import Run, finite_curves
 from decentral_jax.comparison._tables import aligned
-from decentral_jax.comparison._times import ONE_MACHINE, Time
+from decentral_jax.comparison._times import Time
 
 # Shares need a gain of the all-reduce above so many of its standard errors.
 CLEAR_GAIN = 2

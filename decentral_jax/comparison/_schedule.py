@@ -7,10 +7,15 @@ import traceback
 from collections.abc import Collection, Mapping, Sequence
 
 from decentral_jax.communication import CommunicationCost
-from decentral_jax.comparison._methods import ALL_REDUCE, ALONE, Method, Rate
+from decentral_jax.comparison._methods import (
+    ALL_REDUCE,
+    ALONE,
+    ONE_MACHINE,
+    Method,
+    Rate,
+)
 from decentral_jax.comparison._results import Comparison, Pace
 from decentral_jax.comparison._runs import Run
-from decentral_jax.comparison._times import ONE_MACHINE
 from decentral_jax.comparison._training import Task, Trainer, rearranged
 from decentral_jax.planning._network import Network
 from decentral_jax.planning._seconds import (

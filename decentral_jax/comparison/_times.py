@@ -7,7 +7,6 @@ from typing import NamedTuple
 from decentral_jax.comparison._methods import Rate
 from decentral_jax.comparison._tables import aligned
 
-ONE_MACHINE = "one machine"
 # The most by which an estimate lengthens a run. Beyond, the loss may have a floor.
 LONGEST_ESTIMATE = 2.0
 # A method that has not reached the loss must promise to be so many times faster.

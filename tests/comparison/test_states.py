@@ -347,6 +347,14 @@ def test_a_batch_may_be_several_arguments():
     assert result.losses("all-reduce") == pytest.approx([by_hand(0, RATE)], 1e-4)
 
 
+def test_a_loss_is_not_taken_for_a_number_of_the_state():
+    def step(total, state, batch):
+        return batch.mean(), total + 1, of_train_state(state, batch)
+
+    with pytest.raises(TypeError, match="return the new state first"):
+        compare(init=lambda tx, seed: (0.0, train_state(tx, seed)), step=step)
+
+
 def test_statistics_are_the_mean_of_the_workers():
     def step(state, total, batch):
         return of_train_state(state, batch), total + batch.sum()
