@@ -14,6 +14,7 @@ from decentral_jax.transforms import weight_prediction
 # By the types of optax's states, the fields that hold a momentum.
 MOMENTA = {optax.ScaleByAdamState: "mu", optax.TraceState: "trace"}
 # For how many rounds of the other workers' gradients a master predicts its model.
+# A prediction multiplies the noise of a step, so without a momentum, it takes only one.
 PREDICTED_ROUNDS = 4
 
 
@@ -35,7 +36,8 @@ def as_master(
     :math:`1 / n` of the optimizer's step along a moving average of the gradients, whose
     decay is :math:`(n - 1) / (n + 1)`. The optimizer's state advances once per
     :math:`n` gradients, with their mean. So its schedule, momentum, clipping, and
-    weight decay stay as they are. `dj.weight_prediction` offsets the staleness.
+    weight decay stay as they are. `dj.weight_prediction` offsets the staleness, with
+    :math:`4 (n - 1)` steps, or :math:`n - 1` if the optimizer has no momentum.
 
     Pass the result to `dj.asynchronous` or `dj.engine.run`, and train for :math:`n`
     gradients per step of the all-reduce. It stores three copies of the model.
@@ -75,7 +77,20 @@ def as_master(
         return step, RoundsState(count, smoothed, mean, inner_state)
 
     in_rounds = optax.GradientTransformationExtraArgs(init_fn, update_fn)  # pyright: ignore
-    return weight_prediction(in_rounds, steps=PREDICTED_ROUNDS * (n - 1))
+    near, far = (
+        weight_prediction(in_rounds, x * (n - 1)) for x in (1, PREDICTED_ROUNDS)
+    )
+
+    def predicting(updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
+        has_momentum = any(map(_is_momentum, jax.tree.leaves(state, _is_momentum)))
+        return (far if has_momentum else near).update(updates, state, params, **extra)
+
+    return optax.GradientTransformationExtraArgs(far.init, predicting)
+
+
+def _is_momentum(node: object) -> bool:
+    """Returns whether a state names a momentum as optax does, as also Muon's does."""
+    return not {*MOMENTA.values()}.isdisjoint(getattr(type(node), "_fields", ()))
 
 
 def _toward(old: PyTree, new: PyTree, weight: jax.Array) -> PyTree:

@@ -138,6 +138,22 @@ def test_a_master_keeps_the_schedule_and_the_momentum_of_the_all_reduce(optimize
     assert np.linalg.norm(found - expected) < 0.01 * np.linalg.norm(expected - 1)
 
 
+def test_a_master_without_momentum_takes_a_high_rate():
+    """With the prediction that suits a momentum, this run diverges."""
+    result = compare(
+        batches=[*batches(0), *batches(1)] * 2,
+        steps=4 * STEPS,
+        methods={
+            "master": lambda rate: dj.asynchronous(
+                dj.comparison.as_master(optax.sgd(rate), 4), dj.traces.round_robin(4, 4)
+            )
+        },
+        rates=[0.7],
+        seeds=1,
+    )
+    assert result.losses("master") < result.losses("one worker")
+
+
 def with_longer_steps(count):
     return SCHEDULE(count) * (1 - 0.9 ** (count + 1.0)) / (1 - 0.9)
 
