@@ -42,6 +42,7 @@ def test_the_error_of_a_share_is_its_spread_over_repetitions():
         luck = 5 * rng.standard_normal(20)
         means = {"one worker": 2.0, "all-reduce": 1.0, "ours": 1.3}
         noisy = {k: x + luck + 0.1 * rng.standard_normal(20) for k, x in means.items()}
+        noisy["one worker"] += 0.3 * rng.standard_normal(20)
         result = of_losses({0.1: noisy})
         return result.share("ours"), result.share_error("ours")
 
