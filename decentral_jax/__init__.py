@@ -52,23 +52,8 @@ from decentral_jax import (
     traces,
     transforms,
 )
-from decentral_jax._collectives.model_axes import mesh_axes
-from decentral_jax._core import old_pickles as _old_pickles
-from decentral_jax._core.version import __version__ as __version__
-from decentral_jax.algorithms import *
-from decentral_jax.communication import (
-    Collective,
-    CommunicationCost,
-    communication_cost,
-)
-from decentral_jax.evaluation import consensus_distance, eval_params
-from decentral_jax.faults import (
-    ZeroNonfiniteState,
-    sample_active,
-    zero_nonfinite_updates,
-)
-from decentral_jax.loops import scan
-from decentral_jax.mixing import (
+from decentral_jax._collectives.missing_workers import sample_active
+from decentral_jax._collectives.mixing import (
     accelerated_mix,
     average,
     average_by_factors,
@@ -76,17 +61,27 @@ from decentral_jax.mixing import (
     send_to_neighbors,
     worker_index,
 )
-from decentral_jax.processes import initialize
-from decentral_jax.traffic import CommunicationCosts, communication_costs
+from decentral_jax._collectives.model_axes import mesh_axes
+from decentral_jax._core import old_pickles as _old_pickles
+from decentral_jax._core.version import __version__ as __version__
+from decentral_jax._evaluation.consensus import consensus_distance
+from decentral_jax._evaluation.models import eval_params
+from decentral_jax._processes import initialize
+from decentral_jax._traffic.one_call import (
+    Collective,
+    CommunicationCost,
+    communication_cost,
+)
+from decentral_jax._traffic.one_period import CommunicationCosts, communication_costs
+from decentral_jax._workers import Workers, in_turns, scan
+from decentral_jax.algorithms import *
 from decentral_jax.transforms import *
-from decentral_jax.workers import Workers, in_turns
 
 __all__ = [
     "Collective",
     "CommunicationCost",
     "CommunicationCosts",
     "Workers",
-    "ZeroNonfiniteState",
     "accelerated_mix",
     "algorithms",
     "average",
@@ -107,7 +102,6 @@ __all__ = [
     "traces",
     "transforms",
     "worker_index",
-    "zero_nonfinite_updates",
 ]
 __all__ += ["compare", "comparison"]  # noqa: F405  # pyright: ignore
 __all__ += algorithms.__all__

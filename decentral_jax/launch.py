@@ -24,13 +24,13 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 
 from decentral_jax._core.version import __version__
-from decentral_jax.processes import _gpus, _tpus
-from decentral_jax.processes._environment import (
+from decentral_jax._processes import _gpus, _tpus
+from decentral_jax._processes._environment import (
     FINISHED,
     environment_alone,
     environment_of,
 )
-from decentral_jax.processes._output import Relay
+from decentral_jax._processes._output import Relay
 
 __all__ = ["main", "run"]
 

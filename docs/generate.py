@@ -295,8 +295,11 @@ def api_page(package: ModuleType) -> str:
     shown_as = dj if package in (dj.algorithms, dj.transforms) else package
     modules: dict[str, list[str]] = {package.__name__: []}
     left_out = {"AnyTopology"}.union(*PAPERS.values())
+    public = package.__all__
+    if shown_as is dj:  # Keep each family together, as the imports do.
+        public = [name for name in vars(package) if name in public]
     # The algorithm that most readers look for comes first.
-    for name in sorted(package.__all__, key=lambda name: name != "send_less"):
+    for name in sorted(public, key=lambda name: name != "send_less"):
         if not callable(getattr(package, name)) or name in left_out:
             continue
         modules.setdefault(getattr(package, name).__module__, []).append(name)

@@ -16,7 +16,7 @@ from jax.experimental import topologies
 from benchmarks.compiled import hlo
 from benchmarks.compiled.collectives import connected
 from benchmarks.compiled.hlo import Operation
-from decentral_jax.communication import SENT
+from decentral_jax._traffic.one_call import SENT
 from experiments.errors import UsageError
 
 # NVIDIA's figures for an H100 SXM, in the fields that JAX knows from 0.10 on.

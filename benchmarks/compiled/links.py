@@ -4,7 +4,7 @@ import collections
 from collections.abc import Hashable, Iterable
 
 from decentral_jax._collectives.plans import Edge
-from decentral_jax.workers._placement import Network
+from decentral_jax._workers._placement import Network
 
 # A directed link: the two chips, or a host and the network between the hosts.
 Link = tuple[Hashable, Hashable]

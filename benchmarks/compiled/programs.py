@@ -23,7 +23,7 @@ from benchmarks.compiled.language_model import CONTEXT
 from benchmarks.compiled.schedule import Schedule, Times
 from decentral_jax._collectives.inner import resolve
 from decentral_jax._core.numbers import PyTree
-from decentral_jax.workers._placement import Network
+from decentral_jax._workers._placement import Network
 from experiments.support.training import LossFn, apply_gradients
 
 

@@ -27,8 +27,8 @@ from benchmarks.compiled import hlo
 from benchmarks.compiled.collectives import connected
 from benchmarks.compiled.hlo import PERMUTE, REDUCTIONS, Operation
 from benchmarks.compiled.links import NETWORK, Link, loads
-from decentral_jax.communication import SENT
-from decentral_jax.workers._placement import Network
+from decentral_jax._traffic.one_call import SENT
+from decentral_jax._workers._placement import Network
 
 
 class Chip(NamedTuple):

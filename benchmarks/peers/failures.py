@@ -41,7 +41,7 @@ from benchmarks.network.hosts import started, wait_until
 from benchmarks.network.namespaces import Hosts
 from benchmarks.peers import digits
 from benchmarks.support.group import Group
-from decentral_jax.processes._environment import KEY
+from decentral_jax._processes._environment import KEY
 from experiments.support import command
 from experiments.support.tables import median_and_range, print_table
 

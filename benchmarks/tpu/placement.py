@@ -26,8 +26,8 @@ import decentral_jax as dj
 from benchmarks.compiled.chips import devices, libtpu_version
 from benchmarks.compiled.links import loads
 from decentral_jax._collectives.plans import cached_plan
+from decentral_jax._workers._placement import Network
 from decentral_jax.topology import AnyTopology, Topology
-from decentral_jax.workers._placement import Network
 from experiments.support import command
 from experiments.support.tables import print_table
 

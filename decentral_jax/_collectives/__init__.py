@@ -1,4 +1,4 @@
-"""The collectives between workers. Private: users need `dj.mix` and `dj.average` only.
+"""The collectives between workers. `mixing` has the public calls, such as `dj.mix`.
 
 `axis` has the worker axis and its sums, and `devices` moves arrays, as by `ppermute`.
 `gossip` mixes by a topology: `plans` turns mixing matrices into messages, `messages`

@@ -25,7 +25,8 @@ from decentral_jax._collectives import devices
 from decentral_jax._collectives.model_axes import model_axes
 from decentral_jax._core.checks import check_axis_name
 from decentral_jax._core.jax_private import bound_axis_names
-from decentral_jax._core.numbers import PyTree, equal_on_all_workers
+from decentral_jax._core.marks import equal_on_all_workers
+from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.varying import (
     Axes,
     are_typed,

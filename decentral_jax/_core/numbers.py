@@ -1,11 +1,9 @@
 """Dtypes and counters that keep numbers accurate, and equal on all workers."""
 
-import functools
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax import lax
 from jax.core import Tracer
 
@@ -254,32 +252,3 @@ def advance(count: jax.typing.ArrayLike, period: int = 1) -> jax.Array:
     back = last // 2 // period * period
     count = jnp.asarray(count, jnp.int32)
     return jnp.where(count < last, count, count - back) + 1
-
-
-@functools.partial(jax.jit, static_argnums=1)
-def equal_on_all_workers(x: jax.Array, virtual: tuple[str, ...] = ()) -> jax.Array:
-    """Marks a value that must be equal on all workers, and reduces it over `vmap` axes.
-
-    `decentral_jax._jaxpr_analysis.lockstep` finds this function's name in the jaxpr.
-    """
-    return lax.pmax(x, virtual) if virtual else barrier(x)
-
-
-@jax.jit
-def value_equal_on_all_workers(x: jax.Array) -> jax.Array:
-    """Marks, in the same way, a loss that an optimizer reads."""
-    return barrier(x)
-
-
-def undoes(before: np.ndarray, moved: np.ndarray, after: np.ndarray) -> np.ndarray:
-    """Returns for each row of entries whether a step has undone a move.
-
-    An exchange has taken the entries from `before` to `moved`, and the next step to
-    `after`. That step undoes the move if it ends three times closer to `before` than to
-    `moved`. Only entries that have moved count, and a row without any is not undone.
-    """
-    with np.errstate(all="ignore"):
-        has_moved = moved != before
-        to_before = np.linalg.norm(np.where(has_moved, after - before, 0), axis=-1)
-        to_moved = np.linalg.norm(np.where(has_moved, after - moved, 0), axis=-1)
-        return 3 * to_before < to_moved

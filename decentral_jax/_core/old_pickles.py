@@ -1,7 +1,7 @@
-"""Lets `pickle.load` find the classes of stored states in modules that have moved.
+"""Lets `pickle.load` find the classes of modules that have moved.
 
-A pickle names a class by the module that defined it. No two classes of our states have
-the same name, so the name alone finds the present one.
+A pickle names a class by the module that defined it. No two of these classes have the
+same name, so the name alone finds the present one.
 """
 
 import sys
@@ -23,9 +23,21 @@ OLD_MODULES = [
     "decentral_jax._exchange",
     "decentral_jax._exchange.numbers",
     "decentral_jax._local_optimizer",
+    "decentral_jax.communication",
+    "decentral_jax.faults",
+    "decentral_jax.topology.core",
+    "decentral_jax.traffic",
+    "decentral_jax.workers",
+    "decentral_jax.workers._workers",
 ]
-# The packages that define the classes of states.
-PACKAGES = ("decentral_jax.transforms.", "decentral_jax._core.")
+# The packages that define the classes of those modules.
+PACKAGES = (
+    "decentral_jax._core.",
+    "decentral_jax._traffic.",
+    "decentral_jax._workers.",
+    "decentral_jax.topology.",
+    "decentral_jax.transforms.",
+)
 
 
 def _class_named(name: str) -> type:

@@ -10,8 +10,8 @@ import jax
 from decentral_jax._core.version import __version__
 from decentral_jax._core.wording import counted
 from decentral_jax._hardware import results, speed
-from decentral_jax.processes import initialize
-from decentral_jax.workers import Workers
+from decentral_jax._processes import initialize
+from decentral_jax._workers import Workers
 
 PACKAGES = "jax", "jaxlib", "libtpu", "optax", "flax", "orbax-checkpoint"
 VARIABLES = "JAX_PLATFORMS", "XLA_FLAGS", "CUDA_VISIBLE_DEVICES", "LIBTPU_INIT_ARGS"

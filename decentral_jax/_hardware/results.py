@@ -10,7 +10,7 @@ import numpy as np
 import optax
 
 from decentral_jax import algorithms, compression, topology, traces, transforms
-from decentral_jax.workers import Workers
+from decentral_jax._workers import Workers
 
 STEPS = 8
 MOST_MATRICES = 64

@@ -10,8 +10,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from decentral_jax import algorithms, mixing, topology
-from decentral_jax.workers import Workers
+from decentral_jax import algorithms, topology
+from decentral_jax._collectives.mixing import mix
+from decentral_jax._workers import Workers
 
 LAYERS = 4
 REPEATS = 15
@@ -69,7 +70,7 @@ def report(workers: Workers) -> list[str]:
     ring = topology.ring(workers.num_workers)
     alone, exchange, both = _seconds(
         on_workers(_step(optax.sgd(RATE))),
-        on_workers(lambda params, _: mixing.mix(params, ring)),
+        on_workers(lambda params, _: mix(params, ring)),
         on_workers(_step(algorithms.d_psgd(RATE, ring))),
     )
     hidden = min(max((alone + exchange - both) / min(alone, exchange), 0), 1)

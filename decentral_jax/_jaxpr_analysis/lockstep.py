@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import JaxprEqn
 
-from decentral_jax._core.numbers import equal_on_all_workers, value_equal_on_all_workers
+from decentral_jax._core.marks import equal_on_all_workers, value_equal_on_all_workers
 from decentral_jax._jaxpr_analysis.interpreter import Events, Interpreter, Rule, Sources
 from decentral_jax._jaxpr_analysis.jaxprs import (
     GATHER_MARKER,

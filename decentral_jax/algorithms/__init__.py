@@ -15,25 +15,72 @@ The equations assume plain SGD and default arguments, and use these symbols:
 - :math:`W` is the mixing matrix of the topology, and :math:`C` is the compressor.
 """
 
-from decentral_jax.algorithms import (
-    _all_reduce,
-    _compressed,
-    _decentralized,
-    _local_updates,
-    _papers,
-    _send_less,
+from decentral_jax.algorithms._all_reduce import all_reduce_sgd
+from decentral_jax.algorithms._compressed import (
+    beer,
+    choco_sgd,
+    cser,
+    demo,
+    ef21,
+    ef_sgd,
+    powersgd,
+    sgd_ia,
+    sparta,
 )
-from decentral_jax.algorithms._all_reduce import *
-from decentral_jax.algorithms._compressed import *
-from decentral_jax.algorithms._decentralized import *
-from decentral_jax.algorithms._local_updates import *
-from decentral_jax.algorithms._papers import *
-from decentral_jax.algorithms._send_less import *
+from decentral_jax.algorithms._decentralized import (
+    d2,
+    d_psgd,
+    defacto,
+    dsgt,
+    qg_dsgdm,
+    sgp,
+)
+from decentral_jax.algorithms._local_updates import (
+    diloco,
+    hl_sgd,
+    k_gt,
+    local_sgd,
+    mtgc,
+    scaffold,
+    slowmo,
+)
+from decentral_jax.algorithms._send_less import send_less
 
-__all__: list[str] = []
-__all__ += _all_reduce.__all__
-__all__ += _compressed.__all__
-__all__ += _decentralized.__all__
-__all__ += _local_updates.__all__
-__all__ += _papers.__all__
-__all__ += _send_less.__all__
+# Each of the five papers is defined beside its mathematics.
+from decentral_jax.transforms._asynchronous._apam import apam
+from decentral_jax.transforms._error_feedback._def import detached_sgd
+from decentral_jax.transforms._gossip._detag import detag
+from decentral_jax.transforms._local_steps._mll_sgd import mll_sgd
+from decentral_jax.transforms._ordering._d_grab import d_grab
+
+__all__ = [
+    "all_reduce_sgd",
+    "apam",
+    "beer",
+    "choco_sgd",
+    "cser",
+    "d2",
+    "d_grab",
+    "d_psgd",
+    "defacto",
+    "demo",
+    "detached_sgd",
+    "detag",
+    "diloco",
+    "dsgt",
+    "ef21",
+    "ef_sgd",
+    "hl_sgd",
+    "k_gt",
+    "local_sgd",
+    "mll_sgd",
+    "mtgc",
+    "powersgd",
+    "qg_dsgdm",
+    "scaffold",
+    "send_less",
+    "sgd_ia",
+    "sgp",
+    "slowmo",
+    "sparta",
+]

@@ -11,8 +11,6 @@ from decentral_jax.transforms._base._local_optimizer import (
     local_optimizer,
 )
 
-__all__ = ["all_reduce_sgd"]
-
 
 def all_reduce_sgd(
     optimizer: OptimizerLike,

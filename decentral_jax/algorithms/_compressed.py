@@ -26,18 +26,6 @@ from decentral_jax.transforms._error_feedback._def import (
 )
 from decentral_jax.transforms._gossip._gossip import Order
 
-__all__ = [
-    "beer",
-    "choco_sgd",
-    "cser",
-    "demo",
-    "ef21",
-    "ef_sgd",
-    "powersgd",
-    "sgd_ia",
-    "sparta",
-]
-
 
 def ef_sgd(
     optimizer: OptimizerLike,

@@ -7,7 +7,7 @@ from decentral_jax import transforms
 from decentral_jax._collectives.axis import AxisName
 from decentral_jax._core.checks import check_int
 from decentral_jax.topology import AnyTopology, Topology, check_topology, exact_factors
-from decentral_jax.topology.core import variance_after_round
+from decentral_jax.topology._core import variance_after_round
 from decentral_jax.transforms._base._guards import guarded
 from decentral_jax.transforms._base._local_optimizer import (
     Optimizer,
@@ -15,15 +15,6 @@ from decentral_jax.transforms._base._local_optimizer import (
     local_optimizer,
 )
 from decentral_jax.transforms._gossip._gossip import Order
-
-__all__ = [
-    "d2",
-    "d_psgd",
-    "defacto",
-    "dsgt",
-    "qg_dsgdm",
-    "sgp",
-]
 
 
 def d_psgd(

@@ -27,16 +27,6 @@ from decentral_jax.transforms._base._local_optimizer import (
 from decentral_jax.transforms._base._stacks import Elementwise
 from decentral_jax.transforms._error_feedback._promptness import is_prompt
 
-__all__ = [
-    "diloco",
-    "hl_sgd",
-    "k_gt",
-    "local_sgd",
-    "mtgc",
-    "scaffold",
-    "slowmo",
-]
-
 
 def local_sgd(
     optimizer: OptimizerLike,

@@ -15,7 +15,7 @@ from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 from decentral_jax._core.keys import unwrap_keys, wrap_keys
 from decentral_jax._core.numbers import PyTree
-from decentral_jax.workers._copies import shared_by_workers
+from decentral_jax._workers._copies import shared_by_workers
 
 # Smaller arrays are not worth the time to compare them.
 WORTHWHILE = 1 << 20  # bytes

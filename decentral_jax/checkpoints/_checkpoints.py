@@ -17,6 +17,10 @@ from decentral_jax._core.checks import check_int, check_leading_axes, check_step
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.redaction import redacted
 from decentral_jax._core.ties import tied_like
+from decentral_jax._processes._agreement import agree, agrees, on_first, tell_all
+from decentral_jax._processes._environment import patience
+from decentral_jax._workers import Workers
+from decentral_jax._workers._workers import with_auto_mesh
 from decentral_jax.checkpoints._arrays import are_finite, to_write
 from decentral_jax.checkpoints._bucket import BucketPath
 from decentral_jax.checkpoints._files import (
@@ -41,11 +45,7 @@ from decentral_jax.checkpoints._state import (
     report_hyperparams,
 )
 from decentral_jax.checkpoints._stored_state import StoredState
-from decentral_jax.processes._agreement import agree, agrees, on_first, tell_all
-from decentral_jax.processes._environment import patience
 from decentral_jax.transforms._ordering import _dealing
-from decentral_jax.workers import Workers
-from decentral_jax.workers._workers import with_auto_mesh
 
 # Seconds within which all processes must see a new folder.
 VISIBLE_WITHIN = 60.0

@@ -13,6 +13,7 @@ from decentral_jax._core.nnx import values
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.states import received_params, stands_for_leaves
 from decentral_jax._core.ties import tied_like
+from decentral_jax._processes._agreement import on_first
 from decentral_jax.checkpoints._arrays import SavedArrays
 from decentral_jax.checkpoints._files import DIGESTS, STATE, AnyPath
 from decentral_jax.checkpoints._folder import Folder
@@ -30,7 +31,6 @@ from decentral_jax.checkpoints._saved_classes import (
     UnknownModel,
     is_object,
 )
-from decentral_jax.processes._agreement import on_first
 
 Parts = Callable[[Any], tuple[Any, Any]]
 

@@ -17,11 +17,11 @@ import optax
 
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.states import is_optimizer_state
+from decentral_jax._workers import Workers
 from decentral_jax.checkpoints._arrays import SavedArrays
 from decentral_jax.checkpoints._state import Description, leaf_paths, match
 from decentral_jax.checkpoints._stored_state import StoredState
 from decentral_jax.transforms._base._checked import states_in
-from decentral_jax.workers import Workers
 
 logger = logging.getLogger(__package__)
 

@@ -19,14 +19,14 @@ import numpy as np
 from decentral_jax._core.keys import is_key, unwrap_keys, wrap_keys
 from decentral_jax._core.nnx import values
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._evaluation.models import averaged, evaluated
 from decentral_jax._jaxpr_analysis.jaxprs import needed_inputs, run_part
+from decentral_jax._workers import Workers
 from decentral_jax.checkpoints._arrays import SavedArrays
 from decentral_jax.checkpoints._optimizer_states import SingleState, single_states
 from decentral_jax.checkpoints._parts import Trained
 from decentral_jax.checkpoints._state import Description, leaf_paths, match
 from decentral_jax.checkpoints._stored_state import StoredState
-from decentral_jax.evaluation import averaged, evaluated
-from decentral_jax.workers import Workers
 
 logger = logging.getLogger(__package__)
 

@@ -18,9 +18,9 @@ from decentral_jax._jaxpr_analysis.jaxprs import (
     on_abstract_devices,
     opened,
 )
+from decentral_jax._workers import Workers
 from decentral_jax.checkpoints._optimizer_states import hides_model
 from decentral_jax.checkpoints._state import get
-from decentral_jax.workers import Workers
 
 Init = Callable[[Any], Any]  # from one worker's parameters to its optimizer state
 

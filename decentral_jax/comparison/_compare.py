@@ -9,6 +9,8 @@ from typing import Any
 import numpy as np
 
 from decentral_jax._core.checks import check_bool, check_int, check_interval
+from decentral_jax._processes._interrupts import uninterrupted
+from decentral_jax._workers._workers import Workers, check_workers
 from decentral_jax.comparison import _methods
 from decentral_jax.comparison._data import check_examples, part_of, read_batches
 from decentral_jax.comparison._methods import Method, Optimizer, Rate
@@ -19,8 +21,6 @@ from decentral_jax.comparison._schedule import Schedule
 from decentral_jax.comparison._survey import surveys
 from decentral_jax.comparison._training import Task
 from decentral_jax.planning._network import Network
-from decentral_jax.processes._interrupts import uninterrupted
-from decentral_jax.workers._workers import Workers, check_workers
 
 
 def compare(

@@ -11,8 +11,8 @@ import optax
 from decentral_jax import topology
 from decentral_jax._collectives.axis import AxisName
 from decentral_jax._core.checks import as_transformation, check_int, check_interval
+from decentral_jax._workers import Workers
 from decentral_jax.algorithms import all_reduce_sgd, detag, send_less
-from decentral_jax.workers import Workers
 
 ALONE = "one worker"
 ONE_MACHINE = "one machine"  # which computes the whole batch

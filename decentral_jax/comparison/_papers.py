@@ -10,6 +10,8 @@ import optax
 from decentral_jax import compression, topology, traces, transforms
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._workers import Workers
+from decentral_jax._workers._scan import scan
 from decentral_jax.algorithms import detached_sgd, mll_sgd
 from decentral_jax.comparison._methods import (
     Method,
@@ -21,8 +23,6 @@ from decentral_jax.comparison._methods import (
 )
 from decentral_jax.comparison._optimizers import as_master, without_momentum
 from decentral_jax.comparison._survey import Survey
-from decentral_jax.loops import scan
-from decentral_jax.workers import Workers
 
 
 def paper_methods(

@@ -6,7 +6,9 @@ import time
 import traceback
 from collections.abc import Collection, Mapping, Sequence
 
-from decentral_jax.communication import CommunicationCost
+from decentral_jax._traffic.one_call import CommunicationCost
+from decentral_jax._traffic.one_period import CommunicationCosts
+from decentral_jax._workers import Workers
 from decentral_jax.comparison._methods import (
     ALL_REDUCE,
     ALONE,
@@ -23,8 +25,6 @@ from decentral_jax.planning._seconds import (
     compression_seconds,
     seconds_per_step,
 )
-from decentral_jax.traffic import CommunicationCosts
-from decentral_jax.workers import Workers
 
 PASS_PARAMS = (
     "To train with these methods, pass the trained arrays as the third argument of "

@@ -26,11 +26,11 @@ from decentral_jax._jaxpr_analysis.jaxprs import (
     opened,
     trace,
 )
+from decentral_jax._workers import Workers
 from decentral_jax.comparison._methods import Transformations, each
 from decentral_jax.comparison._program import USE_TX, Program, Started
 from decentral_jax.comparison._state import Arrays, NewCounters
 from decentral_jax.comparison._tx import tx_for
-from decentral_jax.workers import Workers
 
 
 class Trained(NamedTuple):

@@ -13,7 +13,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral_jax._core.numbers import PyTree
-from decentral_jax.communication import CommunicationCost
+from decentral_jax._evaluation.models import evaluated
+from decentral_jax._traffic.one_call import CommunicationCost
+from decentral_jax._traffic.one_period import costs_of_step
+from decentral_jax._workers import Workers
 from decentral_jax.comparison._data import part_of
 from decentral_jax.comparison._methods import Method, Transformations, each
 from decentral_jax.comparison._program import Carry, Program, Started
@@ -21,11 +24,8 @@ from decentral_jax.comparison._state import Arrays
 from decentral_jax.comparison._survey import Survey
 from decentral_jax.comparison._tx import tx_for
 from decentral_jax.data import ordered_batches
-from decentral_jax.evaluation import evaluated
-from decentral_jax.traffic import costs_of_step
 from decentral_jax.transforms import AsynchronousState
 from decentral_jax.transforms._base._checked import states_in
-from decentral_jax.workers import Workers
 
 
 @dataclasses.dataclass(frozen=True)

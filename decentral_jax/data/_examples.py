@@ -7,8 +7,8 @@ import numpy as np
 
 from decentral_jax._core.checks import check_unmasked
 from decentral_jax._core.numbers import PyTree
-from decentral_jax.processes._agreement import agrees
-from decentral_jax.workers._workers import Workers
+from decentral_jax._processes._agreement import agrees
+from decentral_jax._workers._workers import Workers
 
 # So many examples are compared between processes. All would take too long on a disk.
 NUM_COMPARED = 64

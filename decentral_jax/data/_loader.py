@@ -12,13 +12,13 @@ import numpy as np
 from decentral_jax._core.checks import check_int, check_unmasked
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.wording import counted
+from decentral_jax._workers._workers import Workers, check_workers
 from decentral_jax.data._examples import (
     as_examples,
     check_equal_in_processes,
     permutation,
     random_bits,
 )
-from decentral_jax.workers._workers import Workers, check_workers
 
 logger = logging.getLogger(__package__)
 

@@ -12,6 +12,7 @@ import numpy as np
 from decentral_jax._core.checks import check_int
 from decentral_jax._core.nnx import is_optimizer
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._workers._workers import Workers, check_workers
 from decentral_jax.data._examples import (
     as_examples,
     check_equal_in_processes,
@@ -24,7 +25,6 @@ from decentral_jax.transforms._ordering._dealing import (
     seed_to_read,
 )
 from decentral_jax.transforms._ordering._ordering import ordering_state
-from decentral_jax.workers._workers import Workers, check_workers
 
 
 def ordered_batches(

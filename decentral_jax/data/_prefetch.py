@@ -7,8 +7,8 @@ from typing import Any
 
 from decentral_jax._core.checks import check_int
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._workers._workers import Workers, check_workers
 from decentral_jax.data._reads import Read, note_ordered, read_next
-from decentral_jax.workers._workers import Workers, check_workers
 
 
 class Prefetcher(Iterator[PyTree]):

@@ -11,6 +11,7 @@ from typing import Any
 
 import jax
 
+from decentral_jax._processes._gpus import memory_share
 from decentral_jax.engine._programs import Device, Gradients, Model, shapes
 from decentral_jax.engine._worker import (
     Failed,
@@ -21,7 +22,6 @@ from decentral_jax.engine._worker import (
     Worker,
     callers_settings,
 )
-from decentral_jax.processes._gpus import memory_share
 
 LOOPBACK = "127.0.0.1"
 

@@ -13,6 +13,7 @@ import numpy as np
 import optax
 
 from decentral_jax._core.wording import counted
+from decentral_jax._evaluation.models import evaluated
 from decentral_jax.engine._actors import Actors
 from decentral_jax.engine._programs import NO_MESH, step_of
 from decentral_jax.engine._progress import Progress
@@ -26,7 +27,6 @@ from decentral_jax.engine._worker import (
     Report,
     Skipping,
 )
-from decentral_jax.evaluation import evaluated
 from decentral_jax.traces import Trace
 from decentral_jax.transforms._asynchronous._weight_prediction import (
     WeightPredictionState,

@@ -33,7 +33,7 @@ from decentral_jax.engine._programs import (
 from decentral_jax.engine._progress import Progress
 from decentral_jax.engine._state import Saver, State
 from decentral_jax.engine._threads import Threads
-from decentral_jax.transforms._base._local_optimizer import check_base
+from decentral_jax.transforms._base._inspection import check_base
 from decentral_jax.transforms._base._worker_counts import check_worker_count
 
 

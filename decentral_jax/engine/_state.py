@@ -13,9 +13,9 @@ import optax
 
 from decentral_jax._core.bounded_json import LimitError
 from decentral_jax._core.numbers import with_dtypes_of
+from decentral_jax._workers import Workers
 from decentral_jax.checkpoints import Checkpoints
 from decentral_jax.engine._programs import Device, Model
-from decentral_jax.workers import Workers
 
 logger = logging.getLogger(__name__)
 

@@ -18,8 +18,8 @@ from decentral_jax._core.checks import (
 )
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.wording import printable
+from decentral_jax._workers import Workers
 from decentral_jax.metrics._files import Logger, first_step, floats
-from decentral_jax.workers import Workers
 
 Detail = Literal["mean", "range", "workers"]
 

@@ -20,7 +20,7 @@ import networkx as nx
 from decentral_jax._core.pipes import quiet_if_output_closes
 from decentral_jax._core.version import __version__
 from decentral_jax._core.wording import printable
-from decentral_jax.processes._environment import KEY, PEERS, peer_addresses
+from decentral_jax._processes._environment import KEY, PEERS, peer_addresses
 
 INTERVAL = 1.0  # seconds
 FIRST_INTERVAL = 5.0  # at most, in which it connects to all peers

@@ -3,7 +3,7 @@
 import contextlib
 import socket
 
-from decentral_jax.processes._environment import address, host_and_port
+from decentral_jax._processes._environment import address, host_and_port
 
 
 def is_numeric(text: str) -> bool:

@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from decentral_jax.processes._environment import KEY
+from decentral_jax._processes._environment import KEY
 
 KeyPair = tuple[bytes, bytes]  # public and secret, as ZeroMQ writes them
 GREETING = b"decentral_jax peer"  # in place of a key

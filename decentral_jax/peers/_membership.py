@@ -11,6 +11,7 @@ import random
 import re
 from collections.abc import Iterable, Mapping, Sequence
 
+from decentral_jax._processes._environment import address, host_and_port
 from decentral_jax.peers._routes import (
     Connected,
     Disconnected,
@@ -27,7 +28,6 @@ from decentral_jax.peers._wire import (
     Sighting,
     Unreachable,
 )
-from decentral_jax.processes._environment import address, host_and_port
 
 REDIAL = 0.5  # seconds between two attempts to reach a listed neighbor
 GOSSIP = 1.0  # seconds between two exchanges of who is present

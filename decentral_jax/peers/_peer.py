@@ -18,6 +18,8 @@ import jax.numpy as jnp
 import optax
 
 from decentral_jax._core.checks import check_dtypes, check_interval
+from decentral_jax._processes._agreement import declare_independent
+from decentral_jax._processes._environment import returns_too_late
 from decentral_jax.compression import Codec
 from decentral_jax.peers import _last_model, _places, _warnings
 from decentral_jax.peers._last_model import Mean
@@ -29,8 +31,6 @@ from decentral_jax.peers._rule import OuterState, Rule, graph_of, is_finite
 from decentral_jax.peers._schedule import Pairs, weight_factors
 from decentral_jax.peers._transfers import Arrays, Held, Snapshot
 from decentral_jax.peers._wire import Kind, Phase
-from decentral_jax.processes._agreement import declare_independent
-from decentral_jax.processes._environment import returns_too_late
 from decentral_jax.topology import AnyTopology
 
 logger = logging.getLogger(__name__)

@@ -5,10 +5,7 @@ import random
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from decentral_jax.peers._key import key_pair
-from decentral_jax.peers._protocol import Protocol
-from decentral_jax.peers._schedule import FOUND, Graph
-from decentral_jax.processes._environment import (
+from decentral_jax._processes._environment import (
     KEY,
     PEER,
     PEERS,
@@ -17,7 +14,10 @@ from decentral_jax.processes._environment import (
     peer_addresses,
     peer_index,
 )
-from decentral_jax.processes._rendezvous import is_loopback
+from decentral_jax._processes._rendezvous import is_loopback
+from decentral_jax.peers._key import key_pair
+from decentral_jax.peers._protocol import Protocol
+from decentral_jax.peers._schedule import FOUND, Graph
 
 if TYPE_CHECKING:
     from decentral_jax.peers._transport import Transport

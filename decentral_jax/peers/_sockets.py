@@ -15,12 +15,12 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from decentral_jax._processes._environment import KEY
 from decentral_jax.peers import _addresses
 from decentral_jax.peers._key import key_pair, protect_client, protect_server
 from decentral_jax.peers._routes import Arrived, Closed, Connection, Opened, WireEvent
 from decentral_jax.peers._warnings import warn_of_refusal
 from decentral_jax.peers._wire import FRAME, Data
-from decentral_jax.processes._environment import KEY
 
 try:
     import zmq  # pyright: ignore[reportMissingImports]

@@ -9,14 +9,14 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Self
 
+from decentral_jax._processes._environment import address, host_and_port
+from decentral_jax._processes._rendezvous import is_loopback, local_host
 from decentral_jax.peers._addresses import own_host, resolve
 from decentral_jax.peers._membership import Joined, Listed, Membership
 from decentral_jax.peers._node import Node
 from decentral_jax.peers._protocol import Adopt, Exchange, Mix, Patience, Protocol, Wait
 from decentral_jax.peers._sockets import Sockets, zmq
 from decentral_jax.peers._wire import Phase
-from decentral_jax.processes._environment import address, host_and_port
-from decentral_jax.processes._rendezvous import is_loopback, local_host
 
 TICK = 0.1  # seconds
 MOVE_CHECK = 1.0  # seconds between two looks whether this machine's address has changed

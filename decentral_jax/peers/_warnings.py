@@ -4,7 +4,7 @@ import logging
 from collections import Counter
 from collections.abc import Collection
 
-from decentral_jax.processes._environment import KEY
+from decentral_jax._processes._environment import KEY
 
 logger = logging.getLogger(__name__)
 

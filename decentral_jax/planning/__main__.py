@@ -24,14 +24,12 @@ import numpy as np
 import optax
 
 from decentral_jax import launch
+from decentral_jax._collectives.mixing import average
 from decentral_jax._core.pipes import quiet_if_output_closes
 from decentral_jax._core.version import __version__
 from decentral_jax._core.wording import counted
-from decentral_jax.mixing import average
-from decentral_jax.planning import measure, plan
-from decentral_jax.planning._reach import PROBLEMS, Machine, Meeting, own_number
-from decentral_jax.processes import initialize
-from decentral_jax.processes._environment import (
+from decentral_jax._processes import initialize
+from decentral_jax._processes._environment import (
     COORDINATOR,
     NUM_PROCESSES,
     PROCESS_ID,
@@ -39,7 +37,9 @@ from decentral_jax.processes._environment import (
     found_options,
     given_numbers,
 )
-from decentral_jax.workers import Workers
+from decentral_jax._workers import Workers
+from decentral_jax.planning import measure, plan
+from decentral_jax.planning._reach import PROBLEMS, Machine, Meeting, own_number
 
 # Seconds in which JAX's first all-reduce must end.
 FIRST_EXCHANGE = 25.0

@@ -11,10 +11,10 @@ from jax import lax
 
 from decentral_jax import compression, topology
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
+from decentral_jax._collectives.mixing import mix
 from decentral_jax._core.checks import check_int
-from decentral_jax.mixing import mix
+from decentral_jax._workers import Workers
 from decentral_jax.planning._network import Network
-from decentral_jax.workers import Workers
 
 # Number of small messages whose mean time is the latency.
 HOPS = 17

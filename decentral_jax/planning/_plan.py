@@ -12,11 +12,11 @@ import numpy as np
 import optax
 
 from decentral_jax._core.checks import check_bool, check_int, check_interval
+from decentral_jax._traffic.one_period import CommunicationCosts, costs_on
 from decentral_jax.algorithms import all_reduce_sgd, send_less
 from decentral_jax.planning import _seconds, _to_loss
 from decentral_jax.planning._network import Network
 from decentral_jax.planning._to_loss import TimeToLoss
-from decentral_jax.traffic import CommunicationCosts, costs_on
 from decentral_jax.transforms._base._local_optimizer import OptimizerLike
 
 ALL_REDUCE = "all-reduce"

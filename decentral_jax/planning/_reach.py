@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from decentral_jax._core.wording import printable
-from decentral_jax.processes._environment import address, host_and_port
-from decentral_jax.processes._rendezvous import (
+from decentral_jax._processes._environment import address, host_and_port
+from decentral_jax._processes._rendezvous import (
     encoded,
     has_fields,
     listening,

@@ -21,7 +21,7 @@ from decentral_jax._core.checks import (
     check_interval,
 )
 from decentral_jax._core.numbers import PyTree
-from decentral_jax.processes._agreement import declare_independent
+from decentral_jax._processes._agreement import declare_independent
 from decentral_jax.sites import _schedules, _settings
 from decentral_jax.sites._arrays import _host, _plain_model
 from decentral_jax.sites._batches import Batches

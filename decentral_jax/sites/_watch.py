@@ -11,7 +11,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from decentral_jax._core.numbers import PyTree, undoes
+from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.undone_moves import undoes
 from decentral_jax.sites._runtime import _samples
 from decentral_jax.sites._runtime._samples import Sample, first_shard, first_shard_of
 from decentral_jax.sites._runtime._tree import ModelTree, Named

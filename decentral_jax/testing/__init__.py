@@ -12,9 +12,9 @@ from jax import lax
 
 from decentral_jax._core import checks
 from decentral_jax._core.keys import is_key
+from decentral_jax._traffic.one_period import communication_costs
+from decentral_jax._workers import Workers
 from decentral_jax.testing._trials import check_optimizer
-from decentral_jax.traffic import communication_costs
-from decentral_jax.workers import Workers
 
 __all__ = ["check_method", "check_optimizer"]
 

@@ -10,7 +10,8 @@ import optax
 
 from decentral_jax._collectives.axis import AxisName
 from decentral_jax._core import checks
-from decentral_jax._core.numbers import PyTree, undoes
+from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.undone_moves import undoes
 from decentral_jax.transforms._base._checked import check_exchange
 from decentral_jax.transforms._base._noise import with_noise
 

@@ -22,13 +22,13 @@ average of its own value and its neighbors' values. This averaging is also calle
   :math:`1/n`. One round with that matrix gives every worker the exact mean.
 """
 
+from decentral_jax.topology._arranging import arranged
 from decentral_jax.topology._checks import check_topology
-from decentral_jax.topology.arranging import arranged
-from decentral_jax.topology.core import AnyTopology, Topology, TopologySchedule
-from decentral_jax.topology.custom import from_graph, from_matrix
-from decentral_jax.topology.equitopo import equi_static, one_peer_equi
-from decentral_jax.topology.factors import exact_factors
-from decentral_jax.topology.graphs import (
+from decentral_jax.topology._core import AnyTopology, Topology, TopologySchedule
+from decentral_jax.topology._custom import from_graph, from_matrix
+from decentral_jax.topology._equitopo import equi_static, one_peer_equi
+from decentral_jax.topology._factors import exact_factors
+from decentral_jax.topology._graphs import (
     complete,
     erdos_renyi,
     exponential,
@@ -39,14 +39,14 @@ from decentral_jax.topology.graphs import (
     star,
     torus,
 )
-from decentral_jax.topology.time_varying import (
+from decentral_jax.topology._time_varying import (
     base_graph,
     one_peer_exponential,
     one_peer_ring,
     random_matching,
     schedule,
 )
-from decentral_jax.topology.weights import fastest_mixing, reweighted
+from decentral_jax.topology._weights import fastest_mixing, reweighted
 
 __all__ = [
     "AnyTopology",

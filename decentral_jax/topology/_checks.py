@@ -1,6 +1,6 @@
 """What algorithms require of a topology."""
 
-from decentral_jax.topology.core import Topology, TopologySchedule
+from decentral_jax.topology._core import Topology, TopologySchedule
 
 
 def check_topology(

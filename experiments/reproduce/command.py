@@ -11,7 +11,7 @@ import jax
 from rich.console import Console
 
 import decentral_jax as dj
-from decentral_jax.processes._agreement import on_first
+from decentral_jax._processes._agreement import on_first
 from experiments import progress, text_table
 from experiments.data import images
 from experiments.errors import UsageError, check_among

@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 import decentral_jax as dj
-from decentral_jax.traffic import CommunicationCosts, costs_of_step
+from decentral_jax._traffic.one_period import CommunicationCosts, costs_of_step
 from experiments.suite.calls import Call, Job
 from experiments.suite.tasks import EPOCHS, Batch, Task, reshuffled, take
 

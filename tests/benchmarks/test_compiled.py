@@ -16,8 +16,8 @@ from benchmarks.compiled.chips import devices
 from benchmarks.compiled.gpu import Kernels, Work
 from benchmarks.compiled.programs import programs, size_of, stacked
 from benchmarks.compiled.schedule import Chip, Schedule
+from decentral_jax._workers._placement import Network
 from decentral_jax.compression._planes import eighths, pack, unpack
-from decentral_jax.workers._placement import Network
 
 # One cycle per second, and one byte per second.
 SLOW = Chip(clock=1.0, memory=1.0, link=1.0, host=0.5, capacity=1.0)

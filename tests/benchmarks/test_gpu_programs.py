@@ -14,8 +14,8 @@ from benchmarks.compiled.algorithms import algorithms, papers
 from benchmarks.compiled.programs import programs, size_of
 from benchmarks.speed.turns import hundred_resnets
 from benchmarks.support.recommended import CALLS
-from decentral_jax.workers import _compiler_options
-from decentral_jax.workers._overlap import OVERLAP_OPTIONS
+from decentral_jax._workers import _compiler_options
+from decentral_jax._workers._overlap import OVERLAP_OPTIONS
 from tests.support.registry import ALGORITHMS
 
 pytestmark = [

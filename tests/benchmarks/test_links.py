@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from benchmarks.compiled.links import NETWORK, loads, route
-from decentral_jax.workers._placement import Network
+from decentral_jax._workers._placement import Network
 from tests.support.chips import chips
 
 

@@ -15,8 +15,8 @@ import decentral_jax as dj
 from decentral_jax import launch
 from decentral_jax._collectives import devices
 from decentral_jax._collectives.axis import WorkerAxis
+from decentral_jax._workers import _tracing
 from decentral_jax.transforms._wrappers import _sharded
-from decentral_jax.workers import _tracing
 from tests.support.launched import START, python_command
 from tests.support.layouts import LAYOUTS, batched, named, primitives
 from tests.support.registry import ALGORITHMS

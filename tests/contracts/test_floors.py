@@ -24,11 +24,11 @@ from tests.support.pages import marked, own_text
 PACKAGE = Path(__file__).parents[2] / "decentral_jax"
 FLOORS = [
     "_core",
-    "topology traces processes _jaxpr_analysis",
-    "_collectives communication launch",
-    "compression mixing faults traffic",
-    "evaluation loops _rules",
-    "transforms workers",
+    "topology traces _processes _jaxpr_analysis",
+    "_collectives _traffic launch",
+    "compression _evaluation",
+    "_rules _workers",
+    "transforms",
     "algorithms checkpoints data metrics peers testing",
     "engine sites _hardware",
     "__init__",
@@ -37,11 +37,11 @@ FLOORS = [
 ]
 FLOOR = {room: floor for floor, rooms in enumerate(FLOORS) for room in rooms.split()}
 # The most modules directly in `decentral_jax`.
-LONGEST_ROOT = 11
+LONGEST_ROOT = 4
 
 
 def name_of(file):
-    """Returns the name of a module, such as `decentral_jax.workers._spmd`."""
+    """Returns the name of a module, such as `decentral_jax._workers._spmd`."""
     parts = file.relative_to(PACKAGE.parent).with_suffix("").parts
     return ".".join(parts).removesuffix(".__init__")
 
@@ -145,7 +145,7 @@ def test_the_core_imports_no_extra():
     private = "transforms._outer_steps", "_rules", "_hardware", "__main__"
     extras = {f"decentral_jax.{x}" for x in private}.union(*others)
     folders = {name_of(x) for x in PACKAGE.glob("[a-z]*/__init__.py")}
-    assert folders - core - extras == {"decentral_jax.processes"}  # of `dj.Workers`
+    assert folders <= core | extras
 
     def is_extra(module):
         if module == "decentral_jax._rules.outer_step":  # DiLoCo's
@@ -161,7 +161,8 @@ def test_the_core_imports_no_extra():
     ]
     assert not wrong, "\n".join(wrong)
     # Nor does it take a name from such a list.
-    names = {*dj.transforms._outer_steps.__all__, "send_less"}
+    homes = {name: getattr(dj, name).__module__ for name in dj.transforms.__all__}
+    names = {name for name, home in homes.items() if is_extra(home)} | {"send_less"}
     for module in itertools.filterfalse(is_extra, MODULES.keys() - lists):
         nodes = ast.walk(ast.parse(MODULES[module].read_text("utf-8")))
         used = {getattr(x, "attr", None) or getattr(x, "name", None) for x in nodes}

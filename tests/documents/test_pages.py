@@ -144,7 +144,7 @@ def test_every_public_function_has_an_example(function):
 @pytest.mark.slow
 def test_examples_of_some_modules_run_by_themselves():
     """The package imports the first one, whose classes the second one checks."""
-    modules = "decentral_jax/workers/_workers.py", "decentral_jax/data/_loader.py"
+    modules = "decentral_jax/_workers/_workers.py", "decentral_jax/data/_loader.py"
     command = [sys.executable, "-m", "pytest", "-n0", "-p", "no:cacheprovider"]
     done = subprocess.run(
         [*command, *modules], cwd=ROOT, capture_output=True, text=True

@@ -8,7 +8,7 @@ import pytest
 from jax import lax
 
 import decentral_jax as dj
-from decentral_jax.evaluation import averaged
+from decentral_jax._evaluation.models import averaged
 from tests.support.averaged_shapes import averaged_shapes
 from tests.support.layouts import LAYOUTS
 

@@ -193,11 +193,11 @@ def test_another_version_is_imported_beside_this_one(tmp_path):
     with pytest.raises(errors.UsageError, match="has no package decentral_jax"):
         versions.imported(tmp_path)
     (tmp_path / "decentral_jax").mkdir()
-    (tmp_path / "decentral_jax/__init__.py").write_text("import decentral_jax.mixing")
-    (tmp_path / "decentral_jax/mixing.py").write_text("VERSION = 'other'")
-    present = sys.modules["decentral_jax.mixing"], list(sys.path)
-    assert versions.imported(tmp_path).mixing.VERSION == "other"
-    assert (sys.modules["decentral_jax.mixing"], sys.path) == present
+    (tmp_path / "decentral_jax/__init__.py").write_text("import decentral_jax.traces")
+    (tmp_path / "decentral_jax/traces.py").write_text("VERSION = 'other'")
+    present = sys.modules["decentral_jax.traces"], list(sys.path)
+    assert versions.imported(tmp_path).traces.VERSION == "other"
+    assert (sys.modules["decentral_jax.traces"], sys.path) == present
 
 
 def test_lists_the_benchmarks(monkeypatch, capsys):

@@ -10,7 +10,7 @@ import pytest
 import decentral_jax as dj
 from decentral_jax.__main__ import main
 from decentral_jax._hardware import results, speed
-from decentral_jax.workers._compiler_options import MANY_MESSAGES
+from decentral_jax._workers._compiler_options import MANY_MESSAGES
 from tests.support.waiting import LONGEST_WAIT
 
 

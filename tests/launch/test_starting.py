@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from decentral_jax import launch
-from decentral_jax.processes import _environment
+from decentral_jax._processes import _environment
 from tests.support.launched import python_command
 
 pytestmark = pytest.mark.usefixtures("repository_on_path")

@@ -42,15 +42,15 @@ BOUNDED = {
         "docs/examples/fine_tuning.py": "json.loads",
     },
     "XLA has already read the whole file, which the user's environment names": {
-        "workers/_compiler_options.py": "Path(text).read_text",
+        "_workers/_compiler_options.py": "Path(text).read_text",
     },
     "they take pieces, and limit or drop what they collect": {
         "checkpoints/_files.py": "file.open file.open file.open "
         "content.read content.read",
         "checkpoints/_bucket.py": "files.open",
-        "processes/_output.py": "os.read",
-        "processes/_rendezvous.py": "connection.recv connection.recv connection.recv",
-        "processes/_watch.py": "self._sockets[rank].recv",
+        "_processes/_output.py": "os.read",
+        "_processes/_rendezvous.py": "connection.recv connection.recv connection.recv",
+        "_processes/_watch.py": "self._sockets[rank].recv",
         "sites/_runtime/_preemption.py": "reader.recv",
     },
     "ZeroMQ's option MAXMSGSIZE limits each frame": {
@@ -59,7 +59,7 @@ BOUNDED = {
         "monitor.recv_monitor_message",
     },
     "process 0 of the same job has read it within the limits of checkpoints": {
-        "processes/_agreement.py": "json.loads json.loads",
+        "_processes/_agreement.py": "json.loads json.loads",
     },
     "process 0 of the same job has just written it, or this process has": {
         "sites/_runtime/_leaves.py": "json.loads",
@@ -76,7 +76,7 @@ BOUNDED = {
         "experiments/quality/data.py": "path.read_bytes",
     },
     "they read the repository or the kernel, or copy files of a model": {
-        "processes/_tpus.py": "(device/x).read_text",
+        "_processes/_tpus.py": "(device/x).read_text",
         "planning/_reach.py": "Path('/proc/sys/net/ipv4/ip_local_port_range')"
         ".read_text",
         "experiments/html_report.py": "STYLE_SHEET.read_text CODE.read_text",
@@ -97,7 +97,7 @@ LIMITS = {
     "limit-trace": "decentral_jax.traces._MAX_BYTES",
     "limit-record": "decentral_jax.peers._records.MAX_FILE_BYTES",
     "limit-record-line": "decentral_jax.peers._records.MAX_LINE_BYTES",
-    "limit-status": "decentral_jax.processes._rendezvous.MAX_MESSAGE_BYTES",
+    "limit-status": "decentral_jax._processes._rendezvous.MAX_MESSAGE_BYTES",
     "limit-frame": "decentral_jax.peers._wire.FRAME",
     "limit-report": "decentral_jax.peers._wire.MAX_REPORT_BYTES",
     "limit-manifest": "decentral_jax.sites._files.MAX_JSON_BYTES",

@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from decentral_jax._processes import _rendezvous, _watch
+from decentral_jax._processes._rendezvous import MAX_MESSAGE_BYTES, encoded, received
 from decentral_jax.planning import _reach
-from decentral_jax.processes import _rendezvous, _watch
-from decentral_jax.processes._rendezvous import MAX_MESSAGE_BYTES, encoded, received
 from tests.support.ports import free_ports
 
 HOST = "127.0.0.1"

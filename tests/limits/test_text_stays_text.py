@@ -13,8 +13,8 @@ from matplotlib.figure import Figure
 from rich.console import Console
 
 import decentral_jax as dj
+from decentral_jax._processes import _agreement
 from decentral_jax.peers.__main__ import table
-from decentral_jax.processes import _agreement
 from experiments import report
 
 FORMULAS = ["=1+1", "+A1", "-elbo", "@SUM(A1)", "\t=1", " =1", "\r=1", "-1+1"]

@@ -97,7 +97,7 @@ LATE = """
 import os, signal, sys, time
 import jax.numpy as jnp
 import decentral_jax as dj
-from decentral_jax.processes._environment import returns_too_late
+from decentral_jax._processes._environment import returns_too_late
 
 killed, saved = sys.argv[1], int(sys.argv[2])
 me = int(os.environ["DECENTRAL_JAX_PEER"])

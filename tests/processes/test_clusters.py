@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import decentral_jax as dj
-from decentral_jax.processes import _agreement, _environment
+from decentral_jax._processes import _agreement, _environment
 from tests.support.peers.together import ALONE
 
 SLURM = {

@@ -55,7 +55,7 @@ Checkpoints(tempfile.gettempdir(), workers).save(rank, workers.replicate(0.0))
     ),
     "versions": (
         """
-from decentral_jax.processes import _agreement
+from decentral_jax._processes import _agreement
 _agreement.__version__ += ".1" * rank
 dj.initialize()
 """,

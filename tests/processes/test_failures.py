@@ -90,7 +90,7 @@ def test_one_batch_less(who):
 def test_gather_alone():
     """The wait for a process that has ended is shorter than for a slow one."""
     ends = """
-from decentral_jax.processes import _watch
+from decentral_jax._processes import _watch
 _watch.ENDED = 3.0
 """
     codes, outputs = run_processes(ends + TRAIN % (5, 1, "sys.exit(3)"), timeout=60.0)

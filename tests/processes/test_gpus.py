@@ -13,10 +13,10 @@ import pytest
 import decentral_jax as dj
 from decentral_jax import launch
 from decentral_jax._jaxpr_analysis.jaxprs import inner_programs, opened
+from decentral_jax._processes import _environment, _gpus
+from decentral_jax._workers import _compiler_options
+from decentral_jax._workers._placement import arrange
 from decentral_jax.engine._actors import _sharing_gpus
-from decentral_jax.processes import _environment, _gpus
-from decentral_jax.workers import _compiler_options
-from decentral_jax.workers._placement import arrange
 from tests.support.layouts import nested_vmap
 from tests.support.registry import ALGORITHMS
 

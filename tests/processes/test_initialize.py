@@ -5,8 +5,8 @@ import pytest
 
 import decentral_jax as dj
 from decentral_jax import launch
-from decentral_jax.processes import _environment, _rendezvous
-from decentral_jax.processes._environment import NUM_PROCESSES, PROCESS_ID
+from decentral_jax._processes import _environment, _rendezvous
+from decentral_jax._processes._environment import NUM_PROCESSES, PROCESS_ID
 from tests.support.launched import python_command, run_processes
 
 pytestmark = pytest.mark.usefixtures("repository_on_path")

@@ -9,8 +9,8 @@ import time
 import jax
 import pytest
 
-from decentral_jax.processes import _interrupts
-from decentral_jax.processes._interrupts import uninterrupted
+from decentral_jax._processes import _interrupts
+from decentral_jax._processes._interrupts import uninterrupted
 from tests.support.launched import python_command, run_processes
 from tests.support.pages import marked
 from tests.support.waiting import LONGEST_WAIT
@@ -85,7 +85,7 @@ def test_ctrl_c_at_random_moments_leaves_a_state_that_resumes(tmp_path):
 
 ENDS = """
 import signal, sys
-from decentral_jax.processes._interrupts import uninterrupted
+from decentral_jax._processes._interrupts import uninterrupted
 signal.signal(signal.SIGINT, signal.default_int_handler)
 file = open(sys.argv[1], "w")
 uninterrupted(signal.raise_signal)(signal.SIGINT)

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from decentral_jax._processes import _rendezvous
 from decentral_jax.planning._reach import Machine, Meeting
-from decentral_jax.processes import _rendezvous
 from tests.support.launched import python_command
 from tests.support.ports import free_ports
 from tests.support.waiting import LONGEST_WAIT

@@ -12,7 +12,7 @@ PROGRAM = """
 import sys
 import jax
 import decentral_jax as dj
-from decentral_jax.processes import _reach
+from decentral_jax._processes import _reach
 
 unreached = _reach.unreached
 

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from decentral_jax import launch
-from decentral_jax.processes import _gpus, _tpus
+from decentral_jax._processes import _gpus, _tpus
 
 PROGRAM = "import json, os; print(json.dumps(dict(os.environ)))"
 

@@ -222,7 +222,7 @@ def test_arranged_devices_of_each_process(capfd):
     """Workers of a ring on a grid of 4 x 4 chips, which two processes share."""
     text = """
 import numpy as np
-from decentral_jax.workers._placement import Network
+from decentral_jax._workers._placement import Network
 dj.initialize()
 def of(devices):
     # One process has the left half of the chips, and the other one the right half.

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import decentral_jax as dj
-from decentral_jax.processes import _agreement
+from decentral_jax._processes import _agreement
 from decentral_jax.sites._models import manifest_of
 from decentral_jax.sites._runtime._exchange import Exchange
 from tests.support.sites.counting import PERIODS, ZEROS, Site, count_to, value

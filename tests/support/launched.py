@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 from decentral_jax import launch
-from decentral_jax.processes._environment import environment_of
+from decentral_jax._processes._environment import environment_of
 from tests.support.ports import free_ports
 
 

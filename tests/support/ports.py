@@ -3,7 +3,7 @@
 import contextlib
 import random
 
-from decentral_jax.processes._rendezvous import listening
+from decentral_jax._processes._rendezvous import listening
 
 # The system gives higher ports to any socket that asks for none in particular, so one
 # of those may be taken between the search and the test.

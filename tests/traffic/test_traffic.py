@@ -8,7 +8,7 @@ import pytest
 from jax import lax
 
 import decentral_jax as dj
-from decentral_jax import traffic
+from decentral_jax._traffic import one_period
 from tests.support.layouts import compilations, named
 from tests.support.registry import ALGORITHMS
 from tests.support.small_runs import HUBS
@@ -249,7 +249,7 @@ NOT_REPEATING = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NOT_REPEATING)
 def test_traffic_that_does_not_repeat_needs_steps(name, monkeypatch):
-    monkeypatch.setattr(traffic, "LONGEST", 2**10)
+    monkeypatch.setattr(one_period, "LONGEST", 2**10)
     condition, expected = NOT_REPEATING[name]
     tx = gossip_when(condition)
     with pytest.raises(ValueError, match=r"does not repeat.*pass steps"):

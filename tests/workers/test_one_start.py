@@ -6,7 +6,7 @@ from tests.support.launched import output_of_two_processes
 
 PROGRAM = """
 import numpy as np
-from decentral_jax.workers import _broadcast
+from decentral_jax._workers import _broadcast
 dj.initialize()
 
 def tree_of(seed):

@@ -9,8 +9,8 @@ import pytest
 
 import decentral_jax as dj
 from benchmarks.tpu.placement import copies
-from decentral_jax.workers._layout import chosen
-from decentral_jax.workers._placement import Network, arrange
+from decentral_jax._workers._layout import chosen
+from decentral_jax._workers._placement import Network, arrange
 from tests.support.chips import Chip, chips
 
 

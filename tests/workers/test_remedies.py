@@ -18,7 +18,7 @@ from flax.training.train_state import TrainState
 
 import decentral_jax as dj
 from decentral_jax import launch
-from decentral_jax.workers._layout import chosen
+from decentral_jax._workers._layout import chosen
 from tests.support.layers import linear_layer
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")

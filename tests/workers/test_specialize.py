@@ -8,9 +8,9 @@ import pytest
 from jax import lax
 
 import decentral_jax as dj
+from decentral_jax._workers import _specialize
+from decentral_jax._workers._compiler_options import MANY_MESSAGES
 from decentral_jax.testing import STEPS, flatten, unflatten
-from decentral_jax.workers import _specialize
-from decentral_jax.workers._compiler_options import MANY_MESSAGES
 from tests.support.layouts import compilations, named
 from tests.support.registry import ALGORITHMS
 from tests.support.trajectories import expected, problem, schedule, trajectory

@@ -37,8 +37,6 @@ from decentral_jax.transforms._base._local_optimizer import (
 from decentral_jax.transforms._outer_steps._mean_exchange import MeanRule, mean_exchange
 from decentral_jax.transforms._outer_steps._summed_steps import with_summed_steps
 
-__all__ = ["send_less"]
-
 Outer = Literal["mean", "flat"]
 
 CODEC = compression.block_quantize(2)

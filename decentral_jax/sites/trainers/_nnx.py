@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 import jax
 
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._workers._copies import first_of
 from decentral_jax.sites.trainers._stored import can_share, stored_names
-from decentral_jax.workers._copies import first_of
 
 
 class Shared(NamedTuple):

@@ -38,23 +38,18 @@ from decentral_jax._core.numbers import (
     wide_zeros,
 )
 from decentral_jax._core.wording import counted
-from decentral_jax.evaluation import evaluated
+from decentral_jax._evaluation.models import evaluated
 from decentral_jax.traces import Trace
 from decentral_jax.transforms._asynchronous._delays import wanted
 from decentral_jax.transforms._asynchronous._projection import project
 from decentral_jax.transforms._base._checked import checked
-from decentral_jax.transforms._base._local_optimizer import (
-    Optimizer,
-    check_base,
-    with_gradients,
-)
+from decentral_jax.transforms._base._inspection import check_base
+from decentral_jax.transforms._base._local_optimizer import Optimizer, with_gradients
 from decentral_jax.transforms._base._noise import told_of_noise
 from decentral_jax.transforms._base._stacks import Elementwise, on_leaves
 from decentral_jax.transforms._base._used_gradients import with_gradient_rule
 from decentral_jax.transforms._base._worker_counts import check_worker_count
 from decentral_jax.transforms._base._worker_shares import weighted_gradients
-
-__all__ = ["AsynchronousState", "ScaleByAmsgradState", "amsgrad", "asynchronous"]
 
 
 class ScaleByAmsgradState(NamedTuple):

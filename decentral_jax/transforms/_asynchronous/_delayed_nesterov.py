@@ -9,8 +9,6 @@ import optax
 from decentral_jax._core.checks import check_interval, check_learning_rate, check_period
 from decentral_jax._core.numbers import advance, fitted, wide, wide_zeros
 
-__all__ = ["DelayedNesterovState", "delayed_nesterov"]
-
 
 class DelayedNesterovState(NamedTuple):
     """State of `delayed_nesterov`."""

@@ -21,8 +21,6 @@ from decentral_jax._core.numbers import (
 )
 from decentral_jax.transforms._base._checked import checked
 
-__all__ = ["DelayState", "delay_gradients", "scale_by_staleness"]
-
 
 def scale_by_staleness(
     power: float | jax.Array = 1.0,

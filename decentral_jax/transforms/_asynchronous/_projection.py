@@ -10,8 +10,6 @@ from decentral_jax._core.checks import (
     require_params,
 )
 
-__all__ = ["project"]
-
 
 def project(
     projection: Callable[[optax.Params], optax.Params],

@@ -16,8 +16,6 @@ from decentral_jax.transforms._asynchronous._delays import from_master
 from decentral_jax.transforms._base._checked import inner_optimizer
 from decentral_jax.transforms._base._noise import without_noise
 
-__all__ = ["RingleaderState", "ringleader"]
-
 
 class RingleaderState(NamedTuple):
     """State of `ringleader`, which gives slow and fast workers equal weight.

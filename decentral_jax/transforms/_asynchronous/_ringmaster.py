@@ -11,8 +11,6 @@ from decentral_jax._core.checks import check_int
 from decentral_jax.transforms._asynchronous._delays import from_master
 from decentral_jax.transforms._base._checked import inner_optimizer
 
-__all__ = ["RingmasterState", "ringmaster"]
-
 
 class RingmasterState(NamedTuple):
     """State of `ringmaster`, which ignores gradients that are too old.

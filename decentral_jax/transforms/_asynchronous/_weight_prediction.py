@@ -8,10 +8,8 @@ import optax
 
 from decentral_jax._core.checks import check_interval
 from decentral_jax._core.numbers import PyTree, fitted, wide, wide_zeros
-from decentral_jax.evaluation import evaluated
+from decentral_jax._evaluation.models import evaluated
 from decentral_jax.transforms._base._checked import checked, inner_optimizer
-
-__all__ = ["WeightPredictionState", "weight_prediction"]
 
 
 class WeightPredictionState(NamedTuple):

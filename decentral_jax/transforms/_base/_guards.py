@@ -13,10 +13,10 @@ import optax
 
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
 from decentral_jax._collectives.inner import all_finite
+from decentral_jax._collectives.mixing import average
 from decentral_jax._core.checks import check_weight
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._jaxpr_analysis.interpreter import Sources
-from decentral_jax.mixing import average
 from decentral_jax.transforms._base._checked import states_in
 
 # The extra argument that tells `local_optimizer` whether the gradient was finite: a

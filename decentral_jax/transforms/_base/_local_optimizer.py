@@ -9,21 +9,22 @@ import jax.numpy as jnp
 import optax
 
 from decentral_jax._collectives.axis import AxisName
+from decentral_jax._collectives.mixing import average
 from decentral_jax._core.checks import (
     check_arrays,
     check_learning_rate,
     check_not_multi_steps,
     check_optimizer,
 )
-from decentral_jax._core.numbers import (
-    LARGEST_COUNT,
-    PyTree,
-    value_equal_on_all_workers,
-)
-from decentral_jax._jaxpr_analysis.jaxprs import opened
-from decentral_jax.mixing import average
+from decentral_jax._core.marks import value_equal_on_all_workers
+from decentral_jax._core.numbers import LARGEST_COUNT, PyTree
 from decentral_jax.topology import Topology, TopologySchedule
 from decentral_jax.transforms._base._guards import WAS_FINITE, as_guard_sees
+from decentral_jax.transforms._base._inspection import (
+    check_base,
+    is_schedule,
+    reads_value,
+)
 from decentral_jax.transforms._base._master_weights import with_following_masters
 from decentral_jax.transforms._base._noise import with_noise
 from decentral_jax.transforms._base._stacks import Elementwise
@@ -33,26 +34,6 @@ Optimizer = optax.GradientTransformationExtraArgs
 # What the first argument of a named algorithm may be: an optimizer, or the learning
 # rate of plain SGD.
 OptimizerLike = optax.GradientTransformation | optax.ScalarOrSchedule
-
-# Optimizers by the types of their states. These compute a step from the result of their
-# own earlier steps: from a copy of the parameters, or from the progress made. If other
-# workers move the parameters too, they undo that, or their step sizes grow without
-# bound.
-MOVES_ALONE = {
-    "COCOBState": "cocob",
-    "DAdaptAdamWState": "dadapt_adamw",
-    "MadgradState": "madgrad",
-    "MechanicState": "mechanize",
-    "ProdigyState": "prodigy",
-    "SAMState": "sam",
-    "ScaleByRpropState": "rprop",
-}
-# These evaluate a worker's own loss and its slope at points that other workers do not
-# evaluate.
-LINE_SEARCHES = {
-    "ScaleByBacktrackingLinesearchState": "scale_by_backtracking_linesearch",
-    "ScaleByZoomLinesearchState": "scale_by_zoom_linesearch",
-}
 
 
 def local_optimizer(
@@ -102,7 +83,7 @@ def local_optimizer(
         update = functools.partial(announced, updates, state, params, **extra_args)
         value = extra_args.get("value")
         equal = alike and isinstance(value, jax.Array)
-        if equal and _reads_value(update, value):
+        if equal and reads_value(update, value):
             value = value_equal_on_all_workers(value)
             update = functools.partial(update, value=value)
         found, state = update()
@@ -154,35 +135,6 @@ def _check_shapes(found: optax.Updates, updates: optax.Updates) -> None:
             )
 
 
-def check_base(state: optax.OptState, *, alone: bool = False) -> None:
-    """Checks, by its state, that an optimizer works as one of several workers'."""
-    nodes = jax.tree.leaves(state, is_leaf=lambda node: _refused(node) is not None)
-    for name in filter(None, map(_refused, nodes)):
-        if name in LINE_SEARCHES.values():
-            raise ValueError(
-                f"optimizer must not contain {name}: it chooses a step size from one "
-                "worker's own loss, so workers choose different step sizes. Pass an "
-                "optimizer with a learning rate, such as optax.adam(1e-3)."
-            )
-        if not alone:
-            raise ValueError(
-                f"optimizer must not contain {name}: it computes a step from the "
-                "result of its own earlier steps, but here other workers move the "
-                "parameters too. Pass another optimizer, such as optax.adam(1e-3), or "
-                f"use {name} on averaged gradients: dj.all_reduce_sgd({name}(...))."
-            )
-
-
-def _refused(node: Any) -> str | None:
-    """Returns the table entry of the optimizer whose state this is, if it has one."""
-    kind = type(node)
-    if not kind.__module__.startswith("optax."):
-        return None
-    if kind.__name__ == "SAMState" and node.cache is None:
-        return None  # In opaque mode it keeps no copy of the parameters.
-    return (MOVES_ALONE | LINE_SEARCHES).get(kind.__name__)
-
-
 def learning_rate_of(optimizer: OptimizerLike) -> optax.ScalarOrSchedule | None:
     """Returns the argument if it is a learning rate or schedule, or None."""
     return None if isinstance(optimizer, optax.GradientTransformation) else optimizer
@@ -219,7 +171,7 @@ def _as_optimizer(
     check_learning_rate(optimizer, "the learning rate passed as optimizer")
     if not callable(optimizer):
         return Elementwise(*optax.sgd(optimizer))
-    if not _is_schedule(optimizer):
+    if not is_schedule(optimizer):
         check_optimizer("optimizer", optimizer)
     if calls_per_step == 1:
         return Elementwise(*optax.sgd(optimizer))
@@ -250,18 +202,3 @@ def _sgd_in_phases(
         return updates, PhasesState(count)
 
     return optax.GradientTransformation(init_fn, update_fn)
-
-
-def _is_schedule(function: Callable) -> bool:
-    """Tells a schedule from a constructor such as `optax.adam`."""
-    returned = []
-    count = jax.ShapeDtypeStruct((), jnp.int32)
-    jax.eval_shape(lambda count: returned.append(function(count)), count)
-    return not isinstance(returned[0], tuple)
-
-
-def _reads_value(update: Callable, value: Any) -> bool:
-    """Returns whether the result of an update depends on its argument `value`."""
-    program, _ = opened(jax.make_jaxpr(lambda value: update(value=value))(value))
-    read = [x for equation in program.eqns for x in equation.invars]
-    return any(program.invars[0] is x for x in [*read, *program.outvars])

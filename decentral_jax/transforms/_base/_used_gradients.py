@@ -11,8 +11,6 @@ import optax
 from decentral_jax._core.nnx import values
 from decentral_jax.transforms._base._checked import states_in
 
-__all__ = ["uses_gradient"]
-
 # An attribute of `update`. A state could not hold a trace without another tree.
 _RULE = "_uses_gradient"
 

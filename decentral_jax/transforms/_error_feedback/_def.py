@@ -78,8 +78,6 @@ from decentral_jax.transforms._error_feedback._promptness import (
     with_promptness,
 )
 
-__all__ = ["AveragedState", "DetachedState", "ResidualState", "error_feedback"]
-
 Evaluate = Literal["shared", "averaged"]
 Variant = Literal["DEF", "DEF-A"]
 

@@ -23,8 +23,6 @@ from decentral_jax.compression._base import check_compressor
 from decentral_jax.transforms._base._checked import checked
 from decentral_jax.transforms._base._stacks import average_compressed, first_memory
 
-__all__ = ["ErrorResetState", "error_reset"]
-
 
 class ErrorResetState(NamedTuple):
     """State of `error_reset`."""

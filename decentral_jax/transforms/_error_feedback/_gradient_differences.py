@@ -16,8 +16,6 @@ from decentral_jax.transforms._base._checked import checked
 from decentral_jax.transforms._base._idle_rows import only, used_by_any
 from decentral_jax.transforms._base._stacks import average_compressed, first_memory
 
-__all__ = ["GradientDifferencesState", "gradient_differences"]
-
 
 class GradientDifferencesState(NamedTuple):
     """State of `gradient_differences`."""

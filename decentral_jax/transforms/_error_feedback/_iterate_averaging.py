@@ -10,8 +10,6 @@ from decentral_jax._core.checks import check_interval
 from decentral_jax._core.numbers import cast_like, fitted, wide, wide_copy
 from decentral_jax.transforms._base._checked import checked
 
-__all__ = ["IterateAveragingState", "iterate_averaging"]
-
 
 class IterateAveragingState(NamedTuple):
     """State of `iterate_averaging`."""

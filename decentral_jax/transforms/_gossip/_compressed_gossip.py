@@ -10,6 +10,7 @@ import optax
 
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
 from decentral_jax._collectives.gossip import mix_decoded
+from decentral_jax._collectives.mixing import mix
 from decentral_jax._core.checks import (
     check_active,
     check_axis_name,
@@ -28,19 +29,11 @@ from decentral_jax._core.numbers import (
 )
 from decentral_jax.compression import Codec
 from decentral_jax.compression._base import check_codec, is_modified
-from decentral_jax.mixing import mix
 from decentral_jax.topology import Topology, check_topology
 from decentral_jax.transforms._base._checked import checked
 from decentral_jax.transforms._base._idle_rows import only, used_by_neighbors
 from decentral_jax.transforms._base._stacks import encoded_tree
 from decentral_jax.transforms._gossip._gossip import Order
-
-__all__ = [
-    "CompressedGossipState",
-    "CompressedTrackingState",
-    "compressed_gossip",
-    "compressed_tracking",
-]
 
 # A span has this many steps more than news takes to cross the graph.
 SPAN_MARGIN = 8

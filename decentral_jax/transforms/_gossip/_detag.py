@@ -72,9 +72,6 @@ from decentral_jax.transforms._gossip._leftovers import (
     replaced,
 )
 
-__all__ = ["AcceleratedTrackingState", "accelerated_tracking"]
-
-
 When = Literal["every_step", "phase_end"]
 
 

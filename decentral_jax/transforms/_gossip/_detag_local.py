@@ -24,8 +24,6 @@ from decentral_jax.transforms._gossip._leftovers import (
     replaced,
 )
 
-__all__ = ["LocalDetagState"]
-
 # XLA copies trees that change places in a loop. After two rounds, they are back.
 UNROLLED_ROUNDS = 2
 

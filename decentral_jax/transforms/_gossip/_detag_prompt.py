@@ -31,8 +31,6 @@ from decentral_jax.transforms._gossip._leftovers import (
     replaced,
 )
 
-__all__ = ["DetagState"]
-
 # By default, a tracker has at most so many times the variance of the mean gradient.
 LARGEST_NOISE = 1.5
 # The gossip momentum is one of these fractions of the paper's.

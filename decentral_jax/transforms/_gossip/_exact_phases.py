@@ -19,8 +19,6 @@ from decentral_jax.topology import Topology, check_topology, exact_factors, from
 from decentral_jax.transforms._base._checked import checked, inner_optimizer
 from decentral_jax.transforms._base._noise import told_of_noise
 
-__all__ = ["ExactPhasesState", "exact_phases"]
-
 
 class ExactPhasesState(NamedTuple):
     """State of `exact_phases`."""

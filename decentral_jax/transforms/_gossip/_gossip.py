@@ -11,6 +11,7 @@ from jax import lax
 
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
 from decentral_jax._collectives.gossip import bind, mix_differences
+from decentral_jax._collectives.mixing import average, mix
 from decentral_jax._collectives.sequencing import in_groups
 from decentral_jax._core.checks import (
     check_axis_name,
@@ -29,12 +30,9 @@ from decentral_jax._core.numbers import (
     wide_zeros,
 )
 from decentral_jax._core.states import covered
-from decentral_jax.mixing import average, mix
 from decentral_jax.topology import AnyTopology, Topology, check_topology
-from decentral_jax.topology.core import has_eigenvalue_below
+from decentral_jax.topology._core import has_eigenvalue_below
 from decentral_jax.transforms._base._checked import checked
-
-__all__ = ["ExactDiffusionState", "GossipState", "exact_diffusion", "gossip"]
 
 Order = Literal["adapt_then_combine", "combine_then_adapt"]
 

@@ -13,8 +13,6 @@ from decentral_jax._core.numbers import advance, wide, wide_zeros
 from decentral_jax.topology import AnyTopology, check_topology
 from decentral_jax.transforms._base._checked import checked
 
-__all__ = ["LocalTrackingState", "local_tracking"]
-
 
 class LocalTrackingState(NamedTuple):
     """State of `local_tracking`."""

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from decentral_jax._collectives.axis import AxisName
+from decentral_jax._collectives.mixing import mix
 from decentral_jax._core.checks import check_axis_name
 from decentral_jax._core.numbers import (
     PyTree,
@@ -16,11 +17,8 @@ from decentral_jax._core.numbers import (
     widest,
 )
 from decentral_jax._core.states import covered
-from decentral_jax.mixing import mix
 from decentral_jax.topology import AnyTopology, check_topology
 from decentral_jax.transforms._base._checked import checked
-
-__all__ = ["PushSumState", "push_sum"]
 
 
 class PushSumState(NamedTuple):

@@ -18,8 +18,6 @@ from decentral_jax._core.numbers import advance, fitted, wide, wide_zeros
 from decentral_jax.topology import AnyTopology, check_topology
 from decentral_jax.transforms._base._checked import checked
 
-__all__ = ["QuasiGlobalState", "quasi_global_momentum"]
-
 
 class QuasiGlobalState(NamedTuple):
     """State of `quasi_global_momentum`."""

@@ -29,8 +29,6 @@ from decentral_jax.topology import AnyTopology, Topology, check_topology
 from decentral_jax.transforms._base._checked import checked
 from decentral_jax.transforms._gossip._gossip import GossipState
 
-__all__ = ["clipped_gossip", "trimmed_gossip"]
-
 
 def clipped_gossip(
     topology: AnyTopology, *, radius: float | jax.Array, axis_name: AxisName = "workers"

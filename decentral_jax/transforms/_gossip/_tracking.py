@@ -31,8 +31,6 @@ from decentral_jax.transforms._gossip._leftovers import (
     replaced,
 )
 
-__all__ = ["TrackGradientsState", "track_gradients"]
-
 
 class TrackGradientsState(NamedTuple):
     """State of `track_gradients`."""

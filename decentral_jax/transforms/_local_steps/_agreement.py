@@ -37,8 +37,6 @@ from decentral_jax.transforms._error_feedback._promptness import (
     with_promptness,
 )
 
-__all__ = ["AgreementState", "diagnostics", "measure_agreement"]
-
 
 class AgreementState(NamedTuple):
     """State of `measure_agreement`."""

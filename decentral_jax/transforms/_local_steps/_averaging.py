@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
+from decentral_jax._collectives.mixing import average, mix
 from decentral_jax._core.checks import (
     check_active,
     check_axis_name,
@@ -28,11 +29,10 @@ from decentral_jax._core.numbers import (
     wide_copy,
 )
 from decentral_jax._core.states import covered
+from decentral_jax._evaluation.models import evaluated
 from decentral_jax._rules.outer_step import displacement, outer_step
-from decentral_jax.evaluation import evaluated
-from decentral_jax.mixing import average, mix
 from decentral_jax.topology import AnyTopology, check_topology
-from decentral_jax.topology.core import variance_after_round
+from decentral_jax.topology._core import variance_after_round
 from decentral_jax.transforms._base._batch_weights import (
     no_batch_weights,
     record_batch,
@@ -52,13 +52,6 @@ from decentral_jax.transforms._local_steps._fragments import (
     check_rows,
     check_turns,
 )
-
-__all__ = [
-    "ExchangeState",
-    "PeriodicAveragingState",
-    "average_gradients",
-    "average_parameters",
-]
 
 
 def average_gradients(

@@ -28,8 +28,6 @@ from decentral_jax.transforms._base._checked import checked
 from decentral_jax.transforms._base._idle_rows import only, used_by_any
 from decentral_jax.transforms._base._stacks import average_compressed, first_memory
 
-__all__ = ["DriftCorrectionState", "drift_correction"]
-
 
 class DriftCorrectionState(NamedTuple):
     """State of `drift_correction`."""

@@ -31,6 +31,7 @@ from jax.core import Tracer
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
 from decentral_jax._collectives.explicit import for_any_axes
 from decentral_jax._collectives.gossip import hub_average, topologies_of
+from decentral_jax._collectives.mixing import mix
 from decentral_jax._core.checks import (
     as_table,
     check_axis_name,
@@ -40,7 +41,6 @@ from decentral_jax._core.checks import (
 from decentral_jax._core.numbers import PyTree, advance, weighted, weighted_model, wide
 from decentral_jax._core.states import covered
 from decentral_jax._core.wording import counted
-from decentral_jax.mixing import mix
 from decentral_jax.topology import AnyTopology, check_topology
 from decentral_jax.transforms._base._batch_weights import (
     no_batch_weights,
@@ -60,14 +60,6 @@ from decentral_jax.transforms._base._used_gradients import (
     with_gradient_rule,
 )
 from decentral_jax.transforms._base._worker_shares import times_share
-
-__all__ = [
-    "MultiLevelSharesState",
-    "MultiLevelState",
-    "OperatingRatesState",
-    "multi_level",
-    "operating_rates",
-]
 
 
 class OperatingRatesState(NamedTuple):

@@ -14,8 +14,6 @@ from decentral_jax._core.numbers import advance, wide, wide_zeros
 from decentral_jax.topology import complete
 from decentral_jax.transforms._base._checked import checked
 
-__all__ = ["MultiLevelCorrectionState", "multi_level_correction"]
-
 
 class MultiLevelCorrectionState(NamedTuple):
     """State of `multi_level_correction`."""

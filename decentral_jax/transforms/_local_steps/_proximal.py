@@ -10,8 +10,6 @@ from decentral_jax._core.checks import check_interval, check_period
 from decentral_jax._core.numbers import advance, fitted, wide, wide_copy
 from decentral_jax.transforms._base._checked import checked
 
-__all__ = ["ProximalTermState", "proximal_term"]
-
 
 class ProximalTermState(NamedTuple):
     """State of `proximal_term`."""

@@ -37,8 +37,6 @@ from decentral_jax.transforms._ordering._balancing import (
 from decentral_jax.transforms._ordering._grab import put_examples
 from decentral_jax.transforms._ordering._ordering import Step, ordering
 
-__all__ = ["d_grab", "pair_balance"]
-
 
 class PairBalance(NamedTuple):
     """Running sums of `pair_balance` and `d_grab`."""

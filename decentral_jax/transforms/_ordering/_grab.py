@@ -20,8 +20,6 @@ from decentral_jax.transforms._ordering._balancing import (
 )
 from decentral_jax.transforms._ordering._ordering import ordering
 
-__all__ = ["grab"]
-
 
 class MeanBalance(NamedTuple):
     """Running sums of `grab`, with the leaves of the parameters."""

@@ -19,8 +19,6 @@ from decentral_jax.transforms._ordering._balancing import (
 from decentral_jax.transforms._ordering._d_grab import check_size, pairs_of, put_pairs
 from decentral_jax.transforms._ordering._ordering import ordering
 
-__all__ = ["kernel_halving"]
-
 # Probability with which the published bound may fail, delta.
 FAILURE = 0.5
 

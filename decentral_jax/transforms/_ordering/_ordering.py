@@ -28,8 +28,6 @@ from decentral_jax.transforms._base._checked import states_in
 from decentral_jax.transforms._base._worker_shares import weighted_gradients
 from decentral_jax.transforms._ordering._balancing import Leaves, Split
 
-__all__ = ["OrderingState", "next_examples", "random_reshuffling"]
-
 
 class OrderingState(NamedTuple):
     """State of the transformations that order examples, such as `d_grab`."""

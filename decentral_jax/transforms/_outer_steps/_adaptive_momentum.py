@@ -22,8 +22,6 @@ from decentral_jax.transforms._local_steps._agreement import (
     measure_agreement,
 )
 
-__all__ = ["AdaptiveMomentumState", "adaptive_momentum"]
-
 
 class AdaptiveMomentumState(NamedTuple):
     """State of `adaptive_momentum`."""

@@ -27,8 +27,6 @@ from decentral_jax.transforms._base._checked import checked
 from decentral_jax.transforms._base._joined_leaves import joining_leaves
 from decentral_jax.transforms._local_steps._agreement import AgreementState
 
-__all__ = ["FlatExchangeState", "flat_exchange"]
-
 # If padding multiplies the bytes by more than this, the rule does not suit the model.
 MOST_PADDING = 2
 

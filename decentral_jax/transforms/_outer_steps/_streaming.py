@@ -36,8 +36,6 @@ from decentral_jax.transforms._base._checked import checked
 from decentral_jax.transforms._base._joined_leaves import joining_leaves
 from decentral_jax.transforms._local_steps._agreement import AgreementState
 
-__all__ = ["StreamingState", "stream_changes"]
-
 
 class StreamingState(NamedTuple):
     """State of `stream_changes`, and of `send_less` with `streaming=True`."""

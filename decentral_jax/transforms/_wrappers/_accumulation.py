@@ -28,8 +28,6 @@ from decentral_jax.transforms._base._checked import states_in
 from decentral_jax.transforms._ordering._ordering import OrderingState
 from decentral_jax.transforms._wrappers._storm import StormState
 
-__all__ = ["AccumulationState", "accumulate"]
-
 # The extra argument in which `accumulate` passes on the sum of its `weight`.
 SUMMED_WEIGHT = "summed_weight"
 

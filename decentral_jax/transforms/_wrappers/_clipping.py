@@ -17,8 +17,6 @@ from decentral_jax._core.checks import check_interval
 from decentral_jax._core.numbers import fitted, wide
 from decentral_jax._core.varying import varying_axes
 
-__all__ = ["clip_by_global_norm"]
-
 
 def clip_by_global_norm(
     max_norm: float | jax.Array,

@@ -9,8 +9,6 @@ import optax
 from decentral_jax._core.checks import as_transformation, require_params
 from decentral_jax.transforms._base._whole_model import on_whole_model
 
-__all__ = ["FollowingState", "follow_exchanges"]
-
 
 class FollowingState(NamedTuple):
     """State of `follow_exchanges`."""

@@ -35,8 +35,6 @@ from decentral_jax.transforms._base._noise import (
 )
 from decentral_jax.transforms._base._whole_model import on_whole_model
 
-__all__ = ["ForWorkersState", "for_workers"]
-
 # The decay of the two sums of squares, which so remember about a hundred steps.
 MEMORY = 0.99
 # An entry whose sums are below this has had no gradient, and has the gain 1.

@@ -31,8 +31,6 @@ from decentral_jax.transforms._ordering._ordering import OrderingState, check_ex
 from decentral_jax.transforms._wrappers._accumulation import check_fits_in
 from decentral_jax.transforms._wrappers._storm import StormState
 
-__all__ = ["sharded"]
-
 SEES_PARTS = (
     "optimizer computes a norm, or another result of many entries, from one device's "
     "part of the model. Pass that transformation to the algorithm, as in "

@@ -10,8 +10,6 @@ from decentral_jax._core.checks import check_interval, check_trees
 from decentral_jax._core.numbers import advance, wide, wide_copy, wide_zeros
 from decentral_jax.transforms._base._checked import checked, states_in
 
-__all__ = ["StormState", "storm"]
-
 
 class StormState(NamedTuple):
     """State of `storm`."""

@@ -23,8 +23,6 @@ from decentral_jax._core.checks import (
 from decentral_jax._core.numbers import fitted, wide, wide_zeros
 from decentral_jax.transforms._base._noise import check_noise_arguments, noise_left
 
-__all__ = ["ScaleByWorkerAdamState", "scale_by_worker_adam", "worker_adamw"]
-
 
 class ScaleByWorkerAdamState(NamedTuple):
     """State of `scale_by_worker_adam`. Its moments have at least float32."""

@@ -1,0 +1,23 @@
+"""Marks in a jaxpr, on the values that must be equal on all workers."""
+
+import functools
+
+import jax
+from jax import lax
+
+from decentral_jax._core.varying import barrier
+
+
+@functools.partial(jax.jit, static_argnums=1)
+def equal_on_all_workers(x: jax.Array, virtual: tuple[str, ...] = ()) -> jax.Array:
+    """Marks a value that must be equal on all workers, and reduces it over `vmap` axes.
+
+    `decentral_jax._jaxpr_analysis.lockstep` finds this function's name in the jaxpr.
+    """
+    return lax.pmax(x, virtual) if virtual else barrier(x)
+
+
+@jax.jit
+def value_equal_on_all_workers(x: jax.Array) -> jax.Array:
+    """Marks, in the same way, a loss that an optimizer reads."""
+    return barrier(x)

@@ -1,0 +1,1 @@
+"""Evaluation during training: the averaged model, and the consensus distance."""

@@ -1,0 +1,303 @@
+"""What the environment tells a process about its job: its number, and the others.
+
+`python -m decentral_jax.launch` sets variables of its own. Clusters set theirs, most of
+which JAX reads.
+"""
+
+import contextlib
+import math
+import os
+import re
+import socket
+from collections.abc import Sequence
+from typing import Any
+
+from decentral_jax._core.jax_private import (
+    detect_cluster,
+    is_in_cluster_beside_kubernetes,
+)
+from decentral_jax._processes import _gpus
+
+# Environment variables that `decentral_jax.launch` sets for each process, in addition
+# to JAX_COORDINATOR_ADDRESS.
+NUM_PROCESSES = "DECENTRAL_JAX_NUM_PROCESSES"
+PROCESS_ID = "DECENTRAL_JAX_PROCESS_ID"
+TIMEOUT = "DECENTRAL_JAX_TIMEOUT"
+PEER = "DECENTRAL_JAX_PEER"  # the number of this peer
+PEERS = "DECENTRAL_JAX_PEERS"  # the addresses of all peers, separated by commas
+KEY = "DECENTRAL_JAX_KEY"  # encrypts the messages of peers
+# For a peer that is started again: the launcher listens here once one has finished.
+FINISHED = "DECENTRAL_JAX_FINISHED"
+COORDINATOR = "JAX_COORDINATOR_ADDRESS"
+BIND = "JAX_COORDINATOR_BIND_ADDRESS"
+POD_INDEX = "JOB_COMPLETION_INDEX"  # of an indexed job of Kubernetes
+# For each way to start processes, the variables with their number, with the index of
+# this one, and with its index on its machine. The first one that is set counts, because
+# each may run within a later one.
+_STARTERS = (
+    ("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_LOCAL_RANK"),
+    # MPICH and its relatives, such as Intel MPI.
+    ("PMI_SIZE", "PMI_RANK", "MPI_LOCALRANKID"),
+    # In the shell of salloc, SLURM_NTASKS counts tasks that have not been started.
+    ("SLURM_STEP_NUM_TASKS", "SLURM_PROCID", "SLURM_LOCALID"),
+)
+ALONE = f"To run it alone, set {NUM_PROCESSES}=1"
+
+
+def host_and_port(text: str, name: str) -> tuple[str, int]:
+    """Splits an address, such as "10.0.0.1:7000" or "[::1]:7000", without brackets."""
+    found = re.fullmatch(r"([^\s/]+):(\d{1,5})", text.strip())
+    if found is None or int(found[2]) > 65535:
+        raise ValueError(
+            f"{name} must consist of a host and a port up to 65535, such as "
+            f"10.0.0.1:7000, got {text!r}."
+        )
+    return found[1].strip("[]"), int(found[2])
+
+
+def address(host: str, port: int) -> str:
+    """Inverts `host_and_port`."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def peer_addresses(given: Sequence[str] | None = None) -> list[str]:
+    """Returns addresses of peers in the usual form, by default the environment's."""
+    name = "each address"
+    if given is None:
+        name = f"each entry of {PEERS}"
+        given = [part for part in os.environ.get(PEERS, "").split(",") if part.strip()]
+    return [address(*host_and_port(part, name)) for part in given]
+
+
+def peer_index() -> int | None:
+    """Returns the number of this peer from the environment, or None."""
+    return _integer(PEER)
+
+
+def returns_too_late() -> bool:
+    """Returns whether this peer was started again, and another one has finished."""
+    if not (text := os.environ.get(FINISHED)):
+        return False
+    with socket.socket() as asking:
+        asking.settimeout(5)
+        return asking.connect_ex(host_and_port(text, FINISHED)) == 0
+
+
+def patience() -> float:
+    """Returns the seconds to wait for another process."""
+    value = os.environ.get(TIMEOUT, "300")
+    with contextlib.suppress(ValueError):
+        if 0 < float(value) < math.inf:
+            return float(value)
+    raise ValueError(
+        f"{TIMEOUT} must be a positive number of seconds, without a unit, such as 300, "
+        f"got {value!r}."
+    )
+
+
+# How to set each option of `initialize` for processes that are started manually.
+_BY_HAND = {
+    "coordinator_address": f"{COORDINATOR} (host and port of process 0)",
+    "num_processes": NUM_PROCESSES,
+    "process_id": PROCESS_ID,
+}
+
+
+def found_options(options: dict[str, Any]) -> dict[str, Any]:
+    """Completes options of `jax.distributed.initialize`; none if a process is alone."""
+    names = (*_BY_HAND, "local_device_ids")
+    found = {name: options.get(name) for name in names}
+    known = os.environ.get(COORDINATOR) or None
+    found["coordinator_address"] = found["coordinator_address"] or known
+    # With MPI and SLURM, no number means all GPUs; see `_own_gpus`.
+    needed = _BY_HAND if "local_device_ids" in options else names
+    if found["num_processes"] == 1 and found["process_id"] is None:
+        found["process_id"] = 0
+    # The only process of a job has nobody to find.
+    if found["num_processes"] != 1 and None in [found[name] for name in needed]:
+        has_address = found["coordinator_address"] is not None
+        found = _detected(found, options)
+        # SLURM suggests an address even for one task, and the same to all programs.
+        if found["num_processes"] == 1 and not has_address:
+            found["coordinator_address"] = None
+    if options.get("local_device_ids") is None:
+        found["local_device_ids"] = _own_gpus(found["local_device_ids"])
+    # A job of one process needs no coordinator.
+    given: dict[str, Any] = {x: found[x] for x in _BY_HAND if found[x] is not None}
+    if not given and POD_INDEX in os.environ:
+        raise ValueError(
+            f"this pod has the index {os.environ[POD_INDEX]} in its job, but cannot "
+            f"find the other pods: set {', '.join(_BY_HAND.values())}; or install "
+            f"jax[k8s], which asks Kubernetes for them. {ALONE}."
+        )
+    if not given or given == {"num_processes": 1, "process_id": 0}:
+        return {}
+    if missing := [_BY_HAND[name] for name in _BY_HAND if name not in given]:
+        said = ", ".join(f"{name}={value!r}" for name, value in given.items())
+        raise ValueError(
+            f"this process belongs to a job ({said}), but cannot find the other "
+            f"processes: also set {' and '.join(missing)}, or start it with python -m "
+            f"decentral_jax.launch. {ALONE}, and none of the others."
+        )
+    processes, rank = given["num_processes"], given["process_id"]
+    if not 0 <= rank < processes:
+        raise ValueError(
+            f"process_id must be from 0 to num_processes - 1 = {processes - 1}, got "
+            f"{rank}."
+        )
+    # JAX reads neither spaces nor all forms of IPv6 addresses.
+    bind = options.get("coordinator_bind_address") or os.environ.get(BIND)
+    for name, variable, text in (
+        ("coordinator_address", COORDINATOR, found["coordinator_address"]),
+        ("coordinator_bind_address", BIND, bind),
+    ):
+        if text:
+            found[name] = address(*host_and_port(text, f"{name}, or {variable},"))
+    return {**options, **found, "cluster_detection_method": "deactivate"}
+
+
+def _detected(found: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
+    """Completes `found` by what JAX detects of the cluster."""
+    # JAX does so in its own `initialize`, but the watch needs the result earlier.
+    method = options.get("cluster_detection_method")
+    # A pod without an index is not one of several, and may not ask Kubernetes.
+    in_pod = "KUBERNETES_SERVICE_HOST" in os.environ
+    has_no_index = in_pod and POD_INDEX not in os.environ
+    if method is None and has_no_index and not is_in_cluster_beside_kubernetes():
+        method = "deactivate"
+    if method == "deactivate":
+        return found
+    wait: Any = options.get("initialization_timeout", round(patience()))
+    try:
+        detected = detect_cluster(*found.values(), method, wait)
+    except RuntimeError as error:  # With Open MPI 5, JAX needs the package mpi4py.
+        error.args = (
+            f"JAX cannot find the other processes of this job: set {COORDINATOR} to "
+            "the host of process 0 and a free port, such as node0:7000. JAX says: "
+            f"{error}",
+        )
+        raise
+    return dict(zip(found, detected, strict=True))
+
+
+def _own_gpus(suggested: list[Any] | None) -> list[Any] | None:
+    """Returns this process's GPUs as numbers among those that it sees; None for all.
+
+    `suggested` is right if all processes of a machine see the same GPUs, and each one
+    uses one of them, as JAX assumes.
+    """
+    if chosen := os.environ.get("JAX_LOCAL_DEVICE_IDS"):
+        try:
+            return [int(number) for number in chosen.split(",")]
+        except ValueError:
+            raise ValueError(
+                "JAX_LOCAL_DEVICE_IDS must be integers, separated by commas, got "
+                f"{chosen!r}."
+            ) from None
+
+    processes = _processes_on_this_machine()
+    # SLURM tells the GPUs of each process, such as "a100:2".
+    count = re.search(r"\d+$", os.environ.get("SLURM_GPUS_PER_TASK", ""))
+    own = int(count[0]) if count else 0
+    names = os.environ.get("CUDA_VISIBLE_DEVICES", "")
+    visible = len(names.split(",")) if names else 0
+    if processes == 1 or (visible and (visible == own or visible < processes)):
+        return None
+    if own > 1 and suggested is not None:
+        return [own * task + k for task in suggested for k in range(own)]
+    return suggested
+
+
+def _processes_on_this_machine() -> int:
+    """Returns their number, or 0 if the environment does not tell."""
+    for name in "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS":
+        if processes := _integer(name):
+            return processes
+    # "2(x3),1" means two tasks on each of three nodes, and one on the fourth.
+    text = os.environ.get("SLURM_STEP_TASKS_PER_NODE", "")
+    runs = re.findall(r"(\d+)(?:\(x(\d+)\))?", text)
+    by_node = [int(tasks) for tasks, nodes in runs for _ in range(int(nodes or 1))]
+    return dict(enumerate(by_node)).get(_integer("SLURM_NODEID") or 0, 0)
+
+
+def given_numbers() -> dict[str, Any]:
+    """Returns the options for JAX that the environment sets, if there are any."""
+    if {NUM_PROCESSES, PROCESS_ID} & os.environ.keys():
+        return {
+            "num_processes": _integer(NUM_PROCESSES),
+            "process_id": _integer(PROCESS_ID),
+            "cluster_detection_method": "deactivate",
+        }
+    # Peers are jobs of their own, whoever has started them.
+    if PEER in os.environ:
+        return {"num_processes": 1, "process_id": 0}
+    for size, rank, local_rank in _STARTERS:
+        if size in os.environ:
+            numbers: dict[str, Any] = {
+                "num_processes": _integer(size),
+                "process_id": _integer(rank),
+            }
+            if local_rank in os.environ:
+                numbers["local_device_ids"] = _own_gpus([_integer(local_rank)])
+            return numbers
+    return {}
+
+
+def sign_of_others() -> str:
+    """Returns why this process seems to be one of several, or an empty string."""
+    numbers = given_numbers()
+    if processes := numbers.get("num_processes"):
+        return f"was started as one of {processes}" if processes > 1 else ""
+    for name in PROCESS_ID, COORDINATOR, POD_INDEX:
+        if os.environ.get(name):
+            return f"belongs to a job, according to {name}"
+    return ""
+
+
+def _integer(name: str) -> int | None:
+    """Returns an environment variable as an integer, or None if it is not set."""
+    value = os.environ.get(name)
+    try:
+        return None if value is None else int(value)
+    except ValueError:
+        raise ValueError(f"{name} must be an integer, got {value!r}.") from None
+
+
+def environment_of(
+    addresses: list[str], processes: int, rank: int, devices: int, peers: bool = False
+) -> dict[str, str]:
+    """Returns the environment variables with which the launcher starts a process.
+
+    `addresses` has one address per peer, or that of the coordinator.
+    """
+    if peers:
+        job = {PEER: str(rank), PEERS: ",".join(addresses), FINISHED: ""}
+        return environment_alone(rank, processes, devices) | job
+    gpus = range(rank * devices, (rank + 1) * devices)
+    return _with_cpu_devices(devices, needed_gpus=processes * devices) | {
+        COORDINATOR: addresses[0],
+        # The launcher's own environment may have another one.
+        BIND: addresses[0],
+        "JAX_LOCAL_DEVICE_IDS": ",".join(map(str, gpus)),
+        NUM_PROCESSES: str(processes),
+        PROCESS_ID: str(rank),
+    }
+
+
+def environment_alone(rank: int, jobs: int, devices: int) -> dict[str, str]:
+    """Returns the environment variables of a process that is a JAX job of its own."""
+    variables = _with_cpu_devices(devices, needed_gpus=devices)
+    # The launcher may itself be one task of a cluster's job.
+    alone = {NUM_PROCESSES: "1", PROCESS_ID: "0"}
+    variables.pop(COORDINATOR, None)
+    return variables | alone | _gpus.of_job(rank, jobs, devices)
+
+
+def _with_cpu_devices(devices: int, needed_gpus: int) -> dict[str, str]:
+    # Remove this flag, because it also sets a number of CPU devices.
+    flags = os.environ.get("XLA_FLAGS", "").split()
+    flags = [f for f in flags if "xla_force_host_platform_device_count" not in f]
+    changes = {"XLA_FLAGS": " ".join(flags), "JAX_NUM_CPU_DEVICES": str(devices)}
+    if _gpus.lack(needed_gpus):
+        changes["JAX_PLATFORMS"] = "cpu"
+    return {**os.environ, **changes}
