@@ -1,7 +1,7 @@
 """Tables and pictures of the stored runs of `python -m experiments reproduce`.
 
-`generate.py` puts them on the papers' pages. To add runs, pass that command
-`--out experiments/tables/reproduce`.
+`generate.py` puts them on the papers' pages, or into the raw tables that those link. To
+add runs, pass that command `--out experiments/tables/reproduce`.
 """
 
 import dataclasses
@@ -14,12 +14,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from matplotlib.image import imread
 
-from experiments import commands
+from experiments import commands, pages
 from experiments.reproduce import command, figure
 from experiments.reproduce.experiment import Experiment
 from experiments.text_table import escaped
 
 STORED = Path(__file__).resolve().parents[1] / "experiments/tables/reproduce"
+RAW = STORED.with_name("short-cifar")
 EXAMPLES = 50_000  # CIFAR's training images
 
 
@@ -35,9 +36,12 @@ _NARROW = "--width 0.0625 --steps"
 _APAM = f"apam --skip-idle {_NARROW} 5000 --evaluations 5"
 SHOWN = {
     "detag_lenet": Shown("detag"),
-    "detag_short": Shown("detag --steps 1950 --evaluations 1", has_picture=False),
     "def_vgg": Shown(f"def {_NARROW} 1950 --evaluations 3"),
     "d_grab_lenet": Shown("d-grab --seeds 2"),
+}
+# The pages link these tables, each as a file in `RAW`.
+LINKED = {
+    "detag_short": Shown("detag --steps 1950 --evaluations 1", has_picture=False),
     "apam_all_cnn": Shown(_APAM),
     "apam_authors_rate": Shown(_APAM, has_picture=False, is_tuned=False),
     "apam_threads": Shown(
@@ -45,6 +49,7 @@ SHOWN = {
     ),
     "mll_sgd_resnet": Shown(f"mll-sgd {_NARROW} 384 --batch-size 1600 --evaluations 2"),
 }
+ALL = SHOWN | LINKED
 
 
 def load(shown: Shown) -> tuple[Experiment, list[dict[str, Any]]]:
@@ -84,13 +89,14 @@ def curves(records: list[dict[str, Any]]) -> figure.Results:
 
 def table(name: str) -> str:
     """Returns a table in Markdown, with the command that repeats its best runs."""
-    experiment, records = load(SHOWN[name])
+    arguments = ALL[name].arguments
+    experiment, records = load(ALL[name])
     results = curves(records)
-    if "--clock" in SHOWN[name].arguments:  # The stored threads shared one core.
+    if "--clock" in arguments:  # The stored threads shared one core.
         for record in records:
             for evaluation in record["curve"]:
                 del evaluation["seconds"]
-    words = [*SHOWN[name].arguments.split(), "--data-dir", "FOLDER"]
+    words = [*arguments.split(), "--data-dir", "FOLDER"]
     words += ["--methods", *results]
     rates = {method: figure.best_rate(x) for method, x in results.items()}
     if any(x != experiment.methods[method].rate for method, x in rates.items()):
@@ -107,14 +113,11 @@ def table(name: str) -> str:
     ]:
         note += f" Learning rates tried for {'; '.join(tried)}."
     shown = figure.table(experiment, results, note)
-    notes = shown.all_notes
-    if not SHOWN[name].has_picture:  # A page has the guesses once, below its picture.
-        notes = [x for x in notes if not x.startswith(figure.DIFFERENCES)]
     device, packages = (
         " and ".join(sorted({x[key] for x in records}))
         for key in ("device", "packages")
     )
-    paragraphs = "\n\n".join(map(escaped, notes))
+    paragraphs = "\n\n".join(map(escaped, shown.all_notes))
     commit = records[0]["commit"]
     if any(x["commit"] != commit for x in records):
         stored = f"experiments/tables/reproduce/{words[0]}"
@@ -126,9 +129,20 @@ def table(name: str) -> str:
     )
 
 
+def raw_table(name: str) -> str:
+    """Returns a table as the text of its CSV file."""
+    return pages.as_csv(table(name))
+
+
+def write_raw_tables() -> None:
+    """Writes the tables that the pages only link."""
+    for name in LINKED:
+        (RAW / f"{name}.csv").write_text(raw_table(name), "utf-8")
+
+
 def draw_all(folder: Path) -> None:
     """Draws the curves at each method's best learning rate."""
-    for name, shown in SHOWN.items():
+    for name, shown in ALL.items():
         if shown.has_picture:
             experiment, records = load(shown)
             drawn = figure.draw(experiment, curves(records), EXAMPLES)

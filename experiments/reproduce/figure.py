@@ -13,7 +13,6 @@ from experiments.text_table import Table
 
 # The curves of all seeds, by method and learning rate.
 Results = Mapping[str, Mapping[float, Sequence[Curve]]]
-DIFFERENCES = "How this differs from the published experiment:"
 DECIMALS = {"train loss": 3, "test accuracy": 1, "seconds": 0}
 LABELS = {"test accuracy": "test accuracy %"}
 
@@ -45,7 +44,9 @@ def table(experiment: Experiment, results: Results, method_note: str) -> Table:
         rows.append(row)
     columns = [column for column in rows[0] if any(row[column] for row in rows)]
     cells = [[row[column] for column in columns] for row in rows]
-    guesses = f"{DIFFERENCES} {' '.join(experiment.guesses)}"
+    guesses = " ".join(
+        ["How this differs from the published experiment:", *experiment.guesses]
+    )
     departures = [
         f'"{name}" is our variant of the published algorithm: {how}.'
         for name in results

@@ -221,9 +221,15 @@ def test_a_method_has_its_own_color_which_its_published_value_shares(make):
 def test_pages_show_published_values_only_beside_the_published_size(monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "docs")
     reproductions = importlib.import_module("reproductions")
-    for name, shown in reproductions.SHOWN.items():
+    for name, shown in reproductions.ALL.items():
         table = reproductions.table(name)
-        assert table in manual(), "run python docs/generate.py"
+        if name in reproductions.LINKED:
+            stored = (reproductions.RAW / f"{name}.csv").read_text("utf-8")
+            assert stored == reproductions.raw_table(name), (
+                "run python docs/generate.py"
+            )
+        else:
+            assert table in manual(), "run python docs/generate.py"
         assert ("| published" in table) == ("--steps" not in shown.arguments)
 
 
