@@ -52,6 +52,6 @@ def _class_named(name: str) -> type:
 def install() -> None:
     """Makes each old module answer with the present class of a name."""
     for path in OLD_MODULES:
-        # Some of the old files are packages today.
+        # Some of these paths are those of packages that exist.
         module = sys.modules.setdefault(path, types.ModuleType(path))
         module.__getattr__ = _class_named

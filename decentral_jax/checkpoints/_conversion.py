@@ -90,9 +90,9 @@ class Conversion:
             )
 
     def _from_adaptive_rule(self, chain: Keys) -> None:
-        """Converts `dj.send_less(outer="adaptive")`, which 0.8.0 had by default.
+        """Converts a stored state of `dj.send_less` that has the adaptive rule.
 
-        Its chain was a correction if the data differed, an empty state, the optimizer,
+        Its chain holds a correction if the data differ, an empty state, the optimizer,
         and an averaging with `dj.adaptive_momentum`.
         """
         last = 2 if "2" in self._own_fields[chain] else 1
@@ -159,7 +159,7 @@ class Conversion:
                 self.fresh.update(self._own_arrays((*node, field)))
 
     def _widen_worker_adam(self, node: Keys) -> None:
-        """Up to 0.8.0, the moments of `dj.worker_adamw` had the parameters' dtypes."""
+        """Widens moments of `dj.worker_adamw` that are stored in half precision."""
         if self._is(node, WORKER_ADAM):
             self.widened.update(
                 keys

@@ -75,17 +75,17 @@ def _with_outer_trees(saved: Description, own: Description) -> Description:
 
 
 def migrate(saved: PyTree, like: PyTree) -> PyTree:
-    """Converts a state that Flax, Orbax, or pickle saved under an older release.
+    """Converts a state that Flax, Orbax, or pickle saved with another structure.
 
-    Some optimizer states of this library have changed their structure since earlier
-    releases. Flax and Orbax can refuse to restore an old file into them. Pass a
-    freshly initialized state of the current release as `like`. This function puts the
-    saved arrays into the structure of `like`, and the new fields keep their initial
-    values. It also converts the states that :doc:`/versioning` lists, such as those of
-    earlier rules of `dj.send_less`. `Checkpoints.restore` does all that by itself.
+    A saved optimizer state may lack fields that its class has, and Flax and Orbax can
+    then refuse to restore it. Pass a freshly initialized state as `like`. This function
+    puts the saved arrays into the structure of `like`, and the missing fields keep
+    their initial values. It also converts the states that :doc:`/versioning` lists,
+    such as those of the adaptive rule of `dj.send_less`. `Checkpoints.restore` does all
+    that by itself.
 
     Args:
-      saved: The old state, as returned by `flax.serialization.msgpack_restore(data)`,
+      saved: The state, as returned by `flax.serialization.msgpack_restore(data)`,
         `orbax.checkpoint.StandardCheckpointer().restore(path)`, or `pickle.load(file)`.
       like: The state that a new run starts from, in the form in which your program
         saves it, such as a `TrainState` or `nnx.state(optimizer)`.

@@ -12,7 +12,7 @@ PART = re.compile(r"""\.[^.\[]*|\['(?:\\.|[^'])*'\]|\["(?:\\.|[^"])*"\]|\[[^\]]*
 
 
 class StoredState:
-    """The state in a checkpoint, as if the program's release had saved it.
+    """The state in a checkpoint, converted to the structure of the program's state.
 
     Attributes:
       description: Of the converted state.

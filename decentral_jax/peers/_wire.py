@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from decentral_jax._core import bounded_json
 
-# Messages of version 1 did not state their version.
+# A message that states no version has version 1.
 VERSION = 2
 # Most bytes of a frame. A connection counts as dead if no whole frame arrives in time,
 # so that larger ones would need a faster link.

@@ -37,8 +37,8 @@ SHORTEST_PAUSE = 0.01
 # a run with few exchanges, a smaller one would cost more worth than it saves time.
 MOST_STALL = 0.15
 # More exchanges of the model add nothing to a run, by `python -m experiments pace`.
-# That has tried no longer period than this one.
 ENOUGH_EXCHANGES = 1600
+# The longest period that this experiment has tried.
 LONGEST_PERIOD = 240
 
 
