@@ -128,7 +128,7 @@ def run(
 
     By default, the processes form one JAX job. The launcher passes Ctrl-C, SIGTERM, and
     SIGHUP on to all processes and their children, and waits for them. A second signal
-    kills them. :doc:`/reference/jobs` has the rules for devices, restarts, and signals.
+    kills them. :doc:`/cluster` has the rules for devices, restarts, and signals.
 
     Args:
       command: The program and its arguments.

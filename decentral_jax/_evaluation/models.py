@@ -39,7 +39,7 @@ def eval_params(
     `optax.contrib.schedule_free`, also inside `optax.chain`, `optax.masked`, and
     `optax.partition`. Integer leaves are returned unchanged.
 
-    :doc:`/reference/steps` says what happens to frozen leaves, and how an algorithm of
+    :doc:`/steps` says what happens to frozen leaves, and how an algorithm of
     your own can offer a model for evaluation.
 
     Args:

@@ -70,7 +70,7 @@ def initialize(timeout: float | None = None, **options: Any) -> None:
     `DECENTRAL_JAX_NUM_PROCESSES`, and `DECENTRAL_JAX_PROCESS_ID`.
 
     After this call, if one process fails, the others print which one, and exit. The
-    call does not keep JAX's handler for SIGTERM. :doc:`/reference/jobs` has the rules
+    call does not keep JAX's handler for SIGTERM. :doc:`/cluster` has the rules
     for failures and signals.
 
     Args:

@@ -46,8 +46,7 @@ class Workers:
     The arrays of all workers are stacked along a leading axis, the *worker axis*. Each
     worker gets its own device if there are enough. Otherwise, the number of workers
     must be a multiple of the number of devices, and each device runs equally many.
-    :doc:`/steps` shows how to train with workers, and :doc:`/reference/steps` has the
-    rules for placing them.
+    :doc:`/steps` shows how to train with workers, and has the rules for placing them.
 
     Args:
       shape: The number of workers, or their arrangement. The default, None, gives one
@@ -186,7 +185,7 @@ class Workers:
             default, an array that is already split over the inner axes keeps this
             split. Any other array is copied in full to each of the worker's devices.
           equal_keys: Pass True to copy all PRNG keys unchanged, so that the workers
-            draw the same numbers. :doc:`/reference/steps` says what counts as a key.
+            draw the same numbers. :doc:`/steps` says what counts as a key.
 
         Returns:
           The same tree with leading worker axes, on the workers' devices.
@@ -235,7 +234,7 @@ class Workers:
 
         On GPUs and TPUs, they let many messages travel beside the gradient. On GPUs,
         they also keep all collectives on one stream. Those that this version of XLA
-        lacks are left out. There are none for CPUs. See :doc:`/reference/accelerators`.
+        lacks are left out. There are none for CPUs. See :doc:`/large_models`.
         """
         return for_every_step(self.mesh, bool(self.inner))
 
@@ -352,7 +351,7 @@ class Workers:
         All workers must communicate in the same steps, so a worker's own data must not
         decide whether it does. The first call checks this rule. Integer and Boolean
         scalars among the arguments may decide, so keep them equal.
-        :doc:`/reference/steps` has the details of this check, of `in_place` and
+        :doc:`/steps` has the details of this check, of `in_place` and
         `specialize`, and of the results' shardings.
 
         Args:

@@ -36,7 +36,7 @@ class Loader(Iterator[PyTree]):
     `next(loader)` returns a pytree like `data`, with NumPy arrays
     `[workers, batch_size, ...]` for the workers of the calling process. Pass it to a
     step of `workers.spmd`, or wrap the loader in `dj.data.prefetch` to put batches on
-    the devices ahead of time. :doc:`/reference/data` has the details.
+    the devices ahead of time. :doc:`/training` has the details.
 
     Args:
       data: A pytree of NumPy arrays `[examples, ...]`, such as `(images, labels)`.

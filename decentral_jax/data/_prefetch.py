@@ -90,7 +90,7 @@ def prefetch(batches: Iterable[PyTree], workers: Workers, size: int = 2) -> Pref
 
     `prefetch` starts no thread: it reads from `batches` during your calls of `next`,
     and only the transfers run in the background. If reading is slow, pass an iterator
-    that reads in threads, such as one from Grain; see :doc:`/reference/data`. It reads
+    that reads in threads, such as one from Grain; see :doc:`/training`. It reads
     ahead of `ordered_batches` only within an epoch, and only if it gets that iterator
     itself.
 

@@ -33,7 +33,7 @@ class CSV(RowFile):
 
     `path` and `start` are as in `JSONLines`. A file that is continued keeps its
     columns, its separator, and any lines above its header. A name that a spreadsheet
-    could read as a formula gets an apostrophe before it. :doc:`/reference/data` has the
+    could read as a formula gets an apostrophe before it. :doc:`/training` has the
     details, and says what happens to a row that a crash has cut off.
 
     Example:

@@ -52,8 +52,8 @@ class Peer:
     behind copies a neighbor's model and step. Beyond the loopback interface, peers need
     a secret key in the environment variable `DECENTRAL_JAX_KEY`. They encrypt their
     messages with it, and answer only peers with the same key. :doc:`/peers` has a whole
-    program, and :doc:`/reference/peers_protocol` has the rules for waiting and
-    restarts, and the equations with `compressor` and `outer`.
+    program, the rules for waiting and restarts, and the equations with `compressor` and
+    `outer`.
 
     Args:
       params: Initial parameters, a pytree of floating-point arrays. The arrays may be
@@ -309,7 +309,7 @@ class Peer:
         each neighbor that is not in `Peer.ignored`, until that neighbor calls `finish`
         too or disconnects. All finite models count equally, and are neither compressed
         nor clipped. Peers that stay connected get the same result, bit for bit. If the
-        mean lacks a model, a warning is logged. :doc:`/reference/peers_protocol` says
+        mean lacks a model, a warning is logged. :doc:`/peers` says
         what failures during this call can change.
         """
         self._check_open()
@@ -365,7 +365,7 @@ class Peer:
 
         Args:
           timeout: Maximum number of seconds to wait. With None, the peer gives up only
-            on neighbors that stay silent; see :doc:`/reference/peers_protocol`.
+            on neighbors that stay silent; see :doc:`/peers`.
         """
         with self._transport.protocol() as protocol:
             protocol.ignored = frozenset(self.ignored)
@@ -566,7 +566,7 @@ class Pending:
 
         The method waits until the neighbors' models are as recent as `staleness`
         requires, and leaves out those that are still missing when the wait ends.
-        :doc:`/reference/peers_protocol` has the exact limits. Calling it again returns
+        :doc:`/peers` has the exact limits. Calling it again returns
         the same result.
 
         Args:

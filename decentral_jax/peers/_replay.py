@@ -88,7 +88,7 @@ def replay(
     models the peer used.
 
     In round `k` of the trace, give worker `i` the batch that peer `i` used in step
-    `trace.steps[k, i]`. :doc:`/reference/peers_protocol` explains the rounds, what a
+    `trace.steps[k, i]`. :doc:`/peers` explains the rounds, what a
     replay costs, and when it differs from the real run.
 
     Args:

@@ -1,7 +1,7 @@
 """Predicts how long a step, and a whole run, will take on your network.
 
 Describe the network with `Network`, or `measure` it, and pass it to `plan` with the
-seconds that a step computes. :doc:`/reference/planning` explains the predictions.
+seconds that a step computes. :doc:`/slow_networks` explains the predictions.
 """
 
 from decentral_jax.planning._measuring import measure

@@ -40,7 +40,7 @@ def measure(workers: Workers, *, size: int = 1_000_000, repeats: int = 3) -> Net
     """Measures the bandwidths and latencies between workers, with JAX's collectives.
 
     It times messages between all pairs of workers, three collectives, and compression;
-    see :doc:`/reference/planning`. All processes must call this function together.
+    see :doc:`/slow_networks`. All processes must call this function together.
 
     Args:
       workers: Exactly one worker per process, as in `dj.Workers(jax.process_count())`,

@@ -86,7 +86,7 @@ class Network:
 
         `collective` is a `dj.Collective`, such as one of the `collectives` in the
         result of `dj.communication_cost`. The result is the time until the last worker
-        has finished, under the assumptions in :doc:`/reference/planning`.
+        has finished, under the assumptions in :doc:`/slow_networks`.
         """
         n, count = self.num_workers, collective.count
         if n == 1 or not count:

@@ -194,7 +194,7 @@ def plan(
 ) -> Plan:
     """Predicts how often sites exchange their model, and what that costs and brings.
 
-    The page :doc:`/experiments` compares predicted and measured figures.
+    The page :doc:`/results` compares predicted and measured figures.
 
     Args:
       params: The model's parameters, as a pytree of arrays or `jax.ShapeDtypeStruct`.

@@ -124,7 +124,7 @@ class Site:
       TypeError, ValueError: If an argument is invalid, or does not match the settings
         of the run in the store.
       OSError: If the store refuses a request, or stays unavailable; see its
-        :doc:`errors </reference/stores>`.
+        :doc:`errors </stores>`.
 
     Example:
       >>> import decentral_jax as dj, jax.numpy as jnp, tempfile

@@ -2,7 +2,7 @@
 
 Training steps then update the site's own parameters, while evaluations, checkpoints,
 and exports use the common model. So the devices hold the trained parameters twice. See
-the :doc:`guide </trainers>` and the :doc:`reference </reference/trainers>`.
+the :doc:`guide </trainers>`.
 
 Each function takes a `store`, the bucket or folder that the sites share. The functions
 also accept the keyword arguments of `dj.sites.Site`, except `step` and `untrained`. The

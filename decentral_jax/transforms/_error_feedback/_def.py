@@ -432,7 +432,7 @@ def detached_sgd(
       average of DEF's models: it is less noisy, but it lags. It changes only at
       exchanges, so with a `period` above 1, end training right after an exchange.
 
-    `update` accepts each batch's size as `worker_weight`; see :doc:`/reference/steps`.
+    `update` accepts each batch's size as `worker_weight`; see :doc:`/steps`.
 
     Args:
       optimizer: An optax optimizer, or a learning rate or schedule for plain SGD.

@@ -57,7 +57,7 @@ def flat_exchange(
 
     :math:`\rho` is the workers' agreement on the tile. A share of :math:`g \, q`
     applies at once, and the rest through a momentum. Each row then gets the mean length
-    of the workers' rows. :doc:`/reference/outer_rules` has the whole rule.
+    of the workers' rows. :doc:`/reference/send_less` has the whole rule.
 
     Pass it as the `exchange` of `dj.average_parameters`, and leave `outer` unset.
     `dj.send_less` with `outer="flat"` does that.

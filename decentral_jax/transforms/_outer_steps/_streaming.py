@@ -80,7 +80,7 @@ def stream_changes(
 
     The factors :math:`g` and :math:`\delta` follow from how well the workers agree on
     that block, :math:`a` follows from the period, and :math:`\phi` fades the momentum
-    out. :doc:`/reference/outer_rules` has the whole rule. The messages do not depend on
+    out. :doc:`/reference/send_less` has the whole rule. The messages do not depend on
     the present step, and can travel during it.
 
     Args:
