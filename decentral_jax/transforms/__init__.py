@@ -5,8 +5,8 @@ chain them. Their states are documented here too, as classes such as `GossipStat
 
 In the equations, :math:`n` is the number of workers. :math:`x_i`, :math:`g_i`, and
 :math:`u_i` are the parameters, the gradient, and the incoming update of worker
-:math:`i`. :math:`W` is the mixing matrix of `topology`, and :math:`C` is the
-compressor.
+:math:`i`. :math:`W` is the mixing matrix of `topology`, so that :math:`W x` is one
+round of gossip. :math:`C(v)` is :math:`v` after compression and decompression.
 """
 
 from decentral_jax.transforms._asynchronous._apam import (
