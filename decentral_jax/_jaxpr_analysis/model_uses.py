@@ -223,7 +223,7 @@ class _Uses(Interpreter[_Value]):
 
     def operation(self, eqn: JaxprEqn) -> Rule:
         name = eqn.primitive.name
-        types = [x.aval for x in (*eqn.invars, *eqn.outvars)]
+        types: list[Any] = [x.aval for x in (*eqn.invars, *eqn.outvars)]
         are_arrays = [bool(getattr(x, "shape", ())) for x in types]
         # A cast to fewer bits would round the divided model, and not the true one.
         rounds = (

@@ -114,9 +114,12 @@ def for_workers(
         check_arrays("params", params)
         # New arrays for each field, because a buffer cannot be donated twice.
         smoothed = jax.tree.map(wide_zeros, params)
-        squares = (jax.tree.map(_real_zeros, params) for _ in range(2))
+        own_squares = jax.tree.map(_real_zeros, params)
+        smoothed_squares = jax.tree.map(_real_zeros, params)
         count = jnp.zeros([], jnp.int32)
-        return ForWorkersState(count, smoothed, *squares, inner.init(params))
+        return ForWorkersState(
+            count, smoothed, own_squares, smoothed_squares, inner.init(params)
+        )
 
     def update_fn(updates, state, params=None, **extra_args):
         check_arrays("updates", updates)
@@ -197,8 +200,8 @@ def _next_gains(
     leaves, structure = jax.tree.flatten(gradients, lambda x: x is None)
     old = state.smoothed, state.own_squares, state.smoothed_squares
     results = [*map(unless_frozen, leaves, *map(structure.flatten_up_to, old))]
-    gains, *new = (structure.unflatten(x[k] for x in results) for k in range(4))
-    return gains, ForWorkersState(count, *new, state.inner_state)
+    gains, s, a, b = (structure.unflatten(x[k] for x in results) for k in range(4))
+    return gains, ForWorkersState(count, s, a, b, state.inner_state)
 
 
 def _square(x: jax.Array) -> jax.Array:
