@@ -40,7 +40,7 @@ def check_method(
     after each step. It does so on one device, with several workers on each of several
     devices, and on as many devices as possible, so run it with eight real or fake ones.
     It also checks that the state survives a checkpoint, and that a step in bfloat16
-    changes no dtype. :doc:`/steps` says how.
+    changes no dtype. :doc:`/compose` says how.
 
     Args:
       tx: The algorithm to check, as the optax transformation that each worker runs.
