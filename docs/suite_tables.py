@@ -1,53 +1,68 @@
 """The table of advice and those behind it, from the stored runs of the suite."""
 
-import itertools
 import statistics
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from experiments.pages import rows_of
-from experiments.suite.tasks import UNSEEN
+from experiments.suite.tasks import SEEN_OPTIMIZERS, SEEN_TASKS
 from experiments.text_table import Table
 
 DOCS = Path(__file__).resolve().parent
-MAIN = "suite-seen", "suite-unseen"
-DISSIMILAR = "Dirichlet"
+MAIN = "suite", "suite-optimizers"
 
 
 class Cell(NamedTuple):
-    """One call on one task, at one rate."""
+    """One call on one task, with one optimizer, at one rate."""
 
     task: str
+    optimizer: str
     steps: str
     rate: str
     call: str
     loss: str
     share: str  # in percent, or "none"
+    error: str
     sent: str
+
+    @property
+    def is_seen(self) -> bool:
+        """Whether the constants of the calls were chosen with a look at this cell."""
+        return self.task in SEEN_TASKS and self.optimizer in SEEN_OPTIMIZERS
+
+    @property
+    def program(self) -> str:
+        """The task and the optimizer, with a mark if they are unseen."""
+        return f"{self.task}, {self.optimizer}" + " †" * (not self.is_seen)
 
 
 # The situation, the call as the guide shows it, and its name in the suite.
 ADVICE = [
     (
+        "Bytes are scarce.",
+        "[`dj.send_less(optimizer, ratio=30)`](quickstart.md)",
+        "send_less-30",
+    ),
+    (
+        "Bytes are very scarce.",
+        "[`dj.send_less(optimizer, ratio=200)`](slow_networks.md)",
+        "send_less-200",
+    ),
+    (
         "Workers reach only their neighbors. Their data may differ.",
-        "[`dj.detag(adamw, ring, local_steps=2)`](papers/detag.md#with-adamw)",
+        "[`dj.detag(optimizer, ring)`](papers/detag.md)",
         "DeTAG",
     ),
     (
-        "The same, with similar data and half of the bytes.",
-        "[`dj.d2(adamw, ring.lazy(0.75))`](papers/adamw.md#d2-on-a-ring)",
+        "The same, with similar data and a quarter of the bytes.",
+        "[`dj.d2(dj.for_workers(optimizer), ring.lazy(0.75))`]"
+        "(reference/algorithms.md)",
         "D2",
     ),
     (
-        "Bytes are scarce.",
-        '[`dj.send_less(adamw, ratio=30, num_steps=steps, outer="mean")`]'
-        "(quickstart.md)",
-        "send_less",
-    ),
-    (
         "Bytes are scarce, and you can only all-reduce.",
-        "[DEF-A](papers/def.md#with-adamw) without momentum",
+        "[DEF-A](papers/def.md#with-adamw) with `dj.for_workers`, without momentum",
         "DEF-A",
     ),
     (
@@ -58,13 +73,14 @@ ADVICE = [
     ),
     (
         "The same, but racks reach only their neighbors.",
-        "[`dj.mll_sgd(adamw, ring, tau=2, q=2)`](papers/mll_sgd.md#with-adamw)",
+        "[`dj.mll_sgd(dj.for_workers(optimizer), ring, tau=2, q=2)`]"
+        "(papers/mll_sgd.md#with-adamw)",
         "MLL-SGD",
     ),
     (
         "A few workers are slow, on a fast network.",
         "[a master with `dj.weight_prediction`](papers/apam.md#with-adamw)",
-        "master, 0.7",
+        "master",
     ),
     (
         "You train for many epochs.",
@@ -73,6 +89,8 @@ ADVICE = [
         "D-GraB",
     ),
 ]
+ANY_OPTIMIZER = "DeTAG", "send_less-30", "send_less-200", "D2", "MLL-SGD"
+RIVALS = "DiLoCo", "DiLoCo-4-bits", "PowerSGD"
 
 
 def cells(*runs: str) -> list[Cell]:
@@ -81,14 +99,15 @@ def cells(*runs: str) -> list[Cell]:
 
 
 def counted(call: str) -> list[Cell]:
-    """Returns the cells of a call that have a share, on the data that it is for."""
-    return [
-        x
-        for x in cells(*MAIN)
-        if x.call == call
-        and x.share != "none"
-        and (x.task != DISSIMILAR or call.startswith("DeTAG"))
-    ]
+    """Returns the cells of a call that have a share."""
+    return [x for x in cells(*MAIN) if x.call == call and x.share != "none"]
+
+
+def at_tuned_rate(chosen: Sequence[Cell]) -> list[Cell]:
+    """Returns the cells with the highest rate of their task and optimizer."""
+    rates = [(x.program, float(x.rate)) for x in cells(*MAIN)]
+    tuned = dict(sorted(rates))
+    return [x for x in chosen if float(x.rate) == tuned[x.program]]
 
 
 def median(chosen: Iterable[Cell]) -> float:
@@ -107,8 +126,8 @@ def _percent(share: str | float) -> str:
     return f"{round(float(share))}"
 
 
-def _task(name: str) -> str:
-    return f"{name} †" if name in UNSEEN else name
+def _sent(chosen: Iterable[Cell]) -> str:
+    return f"{statistics.median(float(x.sent) for x in chosen):.2g}"
 
 
 def _grid(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -119,89 +138,61 @@ def advice() -> str:
     """Returns the guide's table."""
     rows = []
     for situation, shown, call in ADVICE:
-        chosen = counted(call)
+        chosen = at_tuned_rate(counted(call))
         lowest = worst(chosen)
-        sent = statistics.median(float(x.sent) for x in chosen)
-        share = f"{_percent(lowest.share)}, {_task(lowest.task)}"
-        rows.append([situation, shown, _percent(median(chosen)), share, f"{sent:.2g}"])
-    head = "your situation", "call", "median share %", "worst, and its task", "sent"
-    return _grid(head, rows)
+        share = f"{_percent(lowest.share)}: {lowest.task}, {lowest.optimizer}"
+        rows.append([situation, shown, _percent(median(chosen)), share, _sent(chosen)])
+    return _grid(("your situation", "call", "median share %", "worst", "sent"), rows)
 
 
-def _by_column(
-    chosen: Sequence[Cell],
-    calls: Iterable[str],
-    column: Callable[[Cell], str],
-    value: Callable[[Cell], str] = lambda x: _percent(x.share),
+def summary() -> str:
+    """Returns the median and the worst share of each call, at both rates."""
+
+    def both(chosen: Sequence[Cell]) -> str:
+        return f"{_percent(median(chosen))}, {_percent(worst(chosen).share)}"
+
+    names = dict.fromkeys(x.call for x in cells(*MAIN))
+    rows = []
+    for call in names:
+        chosen = counted(call)
+        if not call.startswith(("one worker", "all-reduce")):
+            unseen = [x for x in chosen if not x.is_seen]
+            shares = both(chosen), both(unseen) if unseen else ""
+            rows.append([call, str(len(chosen)), *shares, _sent(chosen)])
+    return _grid(("call", "cells", "median, worst", "the same, unseen", "sent"), rows)
+
+
+def _by_row(
+    chosen: Sequence[Cell], calls: Sequence[str], row: Callable[[Cell], str]
 ) -> str:
-    """Returns a row for each call. Its cells in one column are joined by commas."""
-    columns = list(dict.fromkeys(map(column, chosen)))
-    rows = [
-        [call]
-        + [
-            ", ".join(value(x) for x in chosen if (x.call, column(x)) == (call, name))
-            for name in columns
-        ]
-        for call in calls
-    ]
-    return _grid(["call", *columns], rows)
+    """Returns a column for each call. Its shares in one row are joined by commas."""
 
+    def shares(name: str, call: str) -> str:
+        same = (x for x in chosen if (row(x), x.call) == (name, call))
+        return ", ".join(_percent(x.share) for x in same)
 
-OURS = "DeTAG", "D2", "gossip", "send_less", "DEF-A", "hubs", "MLL-SGD", "master"
-
-
-def baselines() -> str:
-    """Returns the losses between which the shares lie."""
-    calls = "one worker", "all-reduce"
-    return _by_column(cells(*MAIN), calls, lambda x: _task(x.task), _short_loss)
-
-
-def _short_loss(cell: Cell) -> str:
-    mean, _, deviation = cell.loss.partition(" ± ")
-    return f"{float(mean):.3g} ± {float(deviation):.1g}"
+    names = dict.fromkeys(row(x) for x in chosen if x.call in calls)
+    rows = [[name, *(shares(name, call) for call in calls)] for name in names]
+    return _grid(["", *calls], rows)
 
 
 def shares() -> str:
-    """Returns each share of our calls."""
-    others = "master, 0.7", "D-GraB", "all-reduce, no momentum", "DEF-A, with momentum"
-    return _by_column(cells(*MAIN), OURS + others, lambda x: _task(x.task))
-
-
-def rivals() -> str:
-    """Returns the median and the worst share of each algorithm with each AdamW."""
-    kinds = {
-        "": "`dj.worker_adamw`",
-        ", AccumAdam": "AccumAdam",
-        ", higher rate": "AdamW at √n times the rate",
-        ", 0.7": "the call of version 0.7",
-    }
-
-    def summary(call: str) -> str:
-        if not (chosen := counted(call)):
-            return ""
-        return f"{_percent(median(chosen))}, {_percent(worst(chosen).share)}"
-
-    calls = "DeTAG", "D2", "send_less", "DEF-A", "hubs", "MLL-SGD"
-    rows = [[call, *(summary(call + kind) for kind in kinds)] for call in calls]
-    return _grid(["algorithm", *kinds.values()], rows)
+    """Returns each share of the calls for any optimizer, and of the best rival."""
+    best_rival = max(RIVALS, key=lambda call: median(counted(call)))
+    return _by_row(cells(*MAIN), [*ANY_OPTIMIZER, best_rival], lambda x: x.program)
 
 
 def larger() -> str:
-    """Returns the shares on the LSTM with more workers, and with more steps."""
+    """Returns the shares with more workers, and with more steps."""
     runs = {"suite-32-workers": "32 workers", "suite-longer": "4,000 steps"}
-    chosen = [x._replace(task=runs[run]) for run in runs for x in cells(run)]
-    return _by_column(chosen, OURS, lambda x: x.task)
-
-
-def rules() -> str:
-    """Returns the shares of the outer steps of `send_less` by the length of a run."""
-    chosen = cells("suite-rules")
-    pairs = itertools.product((30, 200), ("mean", "adaptive", "flat"))
-    calls = [f"{outer}, ratio {ratio}" for ratio, outer in pairs]
-    return _by_column(chosen, calls, lambda x: f"{x.task}, {int(x.steps):,} steps")
+    chosen = [
+        x._replace(task=f"{x.task}, {runs[run]}") for run in runs for x in cells(run)
+    ]
+    calls = *ANY_OPTIMIZER[:3], "flat-200", "ring", "one-peer"
+    return _by_row(chosen, calls, lambda x: x.task)
 
 
 TABLES = {
     "advice": advice,
-    **{f"suite_{x.__name__}": x for x in (baselines, shares, rivals, larger, rules)},
+    **{f"suite_{x.__name__}": x for x in (summary, shares, larger)},
 }

@@ -30,7 +30,7 @@ Train = Callable[[str, Call, Sequence[float]], Result]
 def run(options: Suite, output: report.Output) -> None:
     """Writes one table, with a row for each task, optimizer, length, rate, and call."""
     assert options.data_dir is not None
-    check_among("calls", options.calls, CALLS)
+    check_among("--calls", options.calls, CALLS)
     tasks = {name: TASKS[name](options.data_dir) for name in options.tasks}
     memory, rows = resuming.memory(options), []
     for name, optimizer, steps in itertools.product(

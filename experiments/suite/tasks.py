@@ -230,5 +230,6 @@ TASKS = {
     "LSTM": lstm,
     "VAE": vae,
 }
-# The settings of the calls were chosen on the other tasks.
-UNSEEN = "LSTM", "VAE"
+# The constants of the calls were chosen on these tasks, with these optimizers.
+SEEN_TASKS = "transformer", "LSTM", "VAE"
+SEEN_OPTIMIZERS = "AdamW", "Lion"

@@ -20,6 +20,7 @@ def test_hosts_reach_the_loss_with_each_printed_call():
     options = ["--links", "narrow", "--steps", "30", "--wait", "0.01"]
     ended = subprocess.run(
         command + options,
+        env=os.environ | {"JAX_NUMPY_DTYPE_PROMOTION": "standard"},
         cwd=ROOT,
         capture_output=True,
         text=True,
