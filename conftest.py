@@ -64,10 +64,37 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 # A failed assertion in a helper shows its values, as one in a test does.
 pytest.register_assert_rewrite("tests.support")
-pytest_plugins = ["tests.support.selection"]
+
+# All their tests are slow. They test no part of the library, or depend on threads,
+# processes, and the clock.
+SLOW_FOLDERS = "benchmarks", "experiments", "engine", "launch", "processes"
+MOST_PROCESSES = 4  # Each takes about 2 GB, and compiles much of what the others do.
+
+
+def selects_tests(option):
+    repeats_failures = getattr(option, "lf", False)
+    return any([option.file_or_dir, option.keyword, option.markexpr, repeats_failures])
+
+
+def pytest_itemcollected(item):
+    if item.nodeid.startswith(tuple(f"tests/{x}/" for x in SLOW_FOLDERS)):
+        item.add_marker("slow")
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers(config):
+    """Among slow tests, a further process uses the time in which they wait."""
+    option = config.option
+    names_only_tests = option.file_or_dir and all("::" in x for x in option.file_or_dir)
+    if option.capture == "no" or names_only_tests:
+        return 0
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 2
+    return min(cores + selects_tests(option), MOST_PROCESSES)
 
 
 def pytest_configure(config):
+    if not selects_tests(config.option):
+        config.option.markexpr = "not slow"
     if config.pluginmanager.has_plugin("cacheprovider"):
         keep_compiled_programs(config.cache.mkdir("jax"))
 

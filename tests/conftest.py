@@ -7,7 +7,6 @@ import shlex
 import pytest
 
 from decentral_jax._core import checks
-from tests.support.selection import is_default_run
 
 NAMESPACE_COMMANDS = ("ip", "unshare")
 
@@ -28,7 +27,7 @@ def refused_commands(pytestconfig, tmp_path_factory):
     folder = tmp_path_factory.mktemp("commands")
     log = folder / "refused.txt"
     with pytest.MonkeyPatch.context() as monkeypatch:
-        if is_default_run(pytestconfig):
+        if pytestconfig.option.markexpr == "not slow":
             for name in NAMESPACE_COMMANDS:
                 record = f'echo "{name} $*" >> {shlex.quote(str(log))}'
                 (folder / name).write_text(f"#!/bin/sh\n{record}\nexit 1\n")

@@ -19,16 +19,14 @@ concurrency:
 jobs:
   each_change:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        step: [newest, part, frameworks, tree_mode, oldest, stored, sites, lint, docs,
-          gpus_oldest, gpus_newest, tpus, without_flax, python_3_12, package]
+        step: [newest, slow, oldest, lint, docs, gpus_oldest, gpus_newest, tpus,
+          without_flax, python_3_12, package]
     steps:
       - uses: actions/checkout@v6
-        with:
-          fetch-depth: 0 # The number of commits chooses the part of the tests.
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run ${{ matrix.step }}
 
@@ -39,7 +37,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [sweeps_oldest, sweeps_newest, trainers]
+        step: [slow_oldest, trainers]
     steps:
       - uses: actions/checkout@v6
       - uses: mamba-org/setup-micromamba@v2
