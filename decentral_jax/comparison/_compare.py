@@ -63,7 +63,8 @@ def compare(
       batches: An iterable of batches, or a function from a seed to one, or None for a
         step that gathers its own data. A batch is a pytree of arrays `[examples, ...]`,
         of which each of n workers gets a consecutive part. One worker alone gets every
-        n-th example. A stream is read once, into a temporary file.
+        n-th example. A list or a loader is repeated until the run has its `steps`. A
+        stream is read once, into a temporary file.
       evaluate: Returns the held-out loss. It gets as many of the state's arguments as
         it requires, with the parameters of `dj.eval_params`, the workers' mean of other
         real numbers, and None in place of the states of `tx`.
@@ -145,6 +146,7 @@ def compare(
         if papers:
             added = paper_methods(optimizer, workers, found[0], batch, examples)
             rows |= {name: x for name, x in added.items() if name not in rows}
+        rows = {k: _methods.with_call_for_each(x, optimizers) for k, x in rows.items()}
         schedule.prepare(task, rows, optional=rows.keys() - required.keys())
         points = min(evaluations, task.steps)
         schedule.run(seeds, [task.steps * k // points for k in range(1, points + 1)])

@@ -2,7 +2,7 @@
 
 import itertools
 import tempfile
-from collections.abc import Iterable, Mapping, Sequence, Sized
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from typing import Any
 
 import jax
@@ -59,15 +59,25 @@ def check_examples(examples: PyTree, batch: PyTree) -> None:
         )
 
 
+def _in_epochs(batches: Any) -> Iterator[PyTree]:
+    """Passes over the batches until a pass is empty, as an iterator's second one is."""
+    is_empty = False
+    while not is_empty:
+        is_empty = True
+        for batch in batches:
+            is_empty = False
+            yield batch
+
+
 def _first(batches: Any, steps: int, parts: int) -> Sequence[PyTree]:
-    numbered = enumerate(itertools.islice(batches, steps))
+    numbered = enumerate(itertools.islice(_in_epochs(batches), steps))
     checked = (_checked(batch, number, parts) for number, batch in numbered)
     is_in_memory = isinstance(batches, list | tuple | np.ndarray | jax.Array)
     found = list(checked) if is_in_memory else _stored(checked)
     if len(found) < steps:
         raise ValueError(
-            f"batches must have steps={steps} batches, got {len(found)}: repeat the "
-            "data, or pass fewer steps."
+            f"batches must have steps={steps} batches, got {len(found)}: pass a list "
+            "or a loader, which is repeated, or pass fewer steps."
         )
     return found
 

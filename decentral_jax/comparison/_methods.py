@@ -144,6 +144,20 @@ def each(fn: Callable[[Any], Any], optimizers: Any) -> Any:
     return fn(optimizers)
 
 
+def with_call_for_each(method: Method | str, optimizers: Any) -> Method | str:
+    """Makes a method's code fit a tuple or a dictionary of optimizers."""
+    if isinstance(method, str) or not (method.call or "").startswith("dj."):
+        return method
+    of_one = (method.call or "").replace("(optimizer", "(x")
+    if isinstance(optimizers, Mapping):
+        call = f"{{name: {of_one} for name, x in optimizer.items()}}"
+    elif type(optimizers) is tuple:
+        call = f"tuple({of_one} for x in optimizer)"
+    else:
+        return method
+    return dataclasses.replace(method, call=call)
+
+
 def _built(name: str, given: Any, rate: Rate) -> Transformations:
     """Returns the transformations of an argument, for one learning rate."""
     if rate is None and callable(given):

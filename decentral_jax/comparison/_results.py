@@ -247,6 +247,8 @@ class Comparison:
                 lines.append(f"Diverged: {', '.join(names)}.")
         if self.runs and (reason := self._why_no_share(None)):
             lines.append(f"No shares: {reason}.")
+            if self.times:
+                lines.append("So the times and the choice below may be chance.")
         if len({run.seed for run in self.runs}) == 1:
             lines.append("One seed shows no spread, so the shares may be chance.")
         errors = {(x.method, x.error): None for x in self.runs if x.error}

@@ -48,6 +48,40 @@ def test_it_has_the_losses_of_loops_by_hand(capsys):
     assert "run 12 of 12: local, rate 0.5, seed 1" in printed.err
 
 
+def test_a_loader_begins_further_epochs():
+    class Loader:
+        epochs = iter(np.split(batches(0), 3))
+
+        def __iter__(self):
+            return iter(next(self.epochs))
+
+    result = compare(batches=Loader(), methods={}, seeds=1)
+    np.testing.assert_allclose(result.losses("all-reduce"), by_hand(0, RATE), rtol=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keys", [[0, 1], ["first", "second"]], ids=["tuple", "dict"])
+def test_the_named_calls_take_several_optimizers(keys):
+    both = optax.sgd(0.1), optax.sgd(0.2)
+    optimizer = both if keys[0] == 0 else dict(zip(keys, both, strict=True))
+    result = compare(
+        init=lambda tx, seed: tuple(init(tx[key], seed) for key in keys),
+        step=lambda first, second, x: (step(*first, x)[:3], step(*second, x)[:3]),
+        evaluate=lambda first: first[0] @ first[0],
+        optimizer=optimizer,
+        methods={},
+        rates=None,
+        seeds=1,
+        network=dj.planning.Network(bandwidth=1e9, num_workers=4),
+        compute=1.0,
+    )
+    names = {"dj": dj, "optimizer": optimizer}
+    exec(str(result).splitlines()[-1], names)
+    assert result.soonest.method == "all-reduce"
+    assert type(names["tx"]) is type(optimizer)
+    assert all(hasattr(names["tx"][key], "update") for key in keys)
+
+
 def test_each_worker_gets_a_consecutive_part():
     def first_only(rate):
         def update(gradient, state, params):
@@ -361,7 +395,10 @@ BAD = {
         "ValueError: .*num_workers=2",
     ),
     "evaluate gives two": ({"evaluate": lambda x: (1, 2)}, "TypeError: .*one number"),
-    "few batches": ({"steps": 13}, "ValueError: .*steps=13 batches, got 12"),
+    "few batches": (
+        {"steps": 13, "batches": lambda seed: iter(batches(seed))},
+        "ValueError: .*steps=13 batches, got 12",
+    ),
     "a short list": ({"batches": [*batches(0)[:3]]}, "ValueError: .*got 3"),
     "a stream without steps": ({"steps": None}, "TypeError: steps is needed"),
     "uneven batches": ({"workers": 3}, "ValueError: .*multiple of 3 examples"),

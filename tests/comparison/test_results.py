@@ -1,5 +1,6 @@
 """The statistics of a comparison, its times, and the call that it names."""
 
+import dataclasses
 import math
 
 import numpy as np
@@ -106,6 +107,14 @@ def test_only_a_loss_that_is_reached_has_an_exact_time(curve, seconds, row, name
         "tx = " + {"ours": "methods['ours'](0.1)"}.get(name, "together")
     )
     assert ("A longer run may show that ours is faster." in text) == ("over" in row)
+
+
+def test_times_without_a_clear_gain_may_be_chance():
+    clear = timed([3, 2, 0, 0], 0.5)
+    alone = dataclasses.replace(clear.runs[1], method="one worker")
+    unclear = dataclasses.replace(clear, runs=(alone, *clear.runs[1:]))
+    assert "the choice below may be chance" in str(unclear)
+    assert "the choice below" not in str(clear)
 
 
 def test_a_method_that_diverges_has_no_time():
