@@ -250,7 +250,7 @@ def test_the_evaluated_model_is_the_weighted_mean(layout):
 def test_all_reduce_in_machines_is_diloco_with_larger_batches(
     num_devices, standard_promotion
 ):
-    """Several GPUs per machine, as `docs/reference/jobs.md` shows."""
+    """Several GPUs per machine, as `docs/cluster.md` shows."""
     rng = np.random.default_rng(0)
     x = rng.standard_normal((40, 4, 2, 8, 3)).astype(np.float32)
     y = x @ np.arange(3, dtype=np.float32)

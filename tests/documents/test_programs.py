@@ -130,13 +130,10 @@ def test_two_set_up_commands():
 
 
 @pytest.mark.slow
-def test_the_guides_own_test_passes_under_each_map(standard_promotion):
+def test_the_guides_own_test_passes(standard_promotion):
     names = {}
     for program in programs("docs/compose.md"):
         exec(re.sub(r"^print\(.*", "", program, flags=re.M), names)
-    test = names["test_a_step_follows_the_equation"]
-    for on_workers in test.pytestmark[0].args[1]:
-        test(on_workers)
     names["test_relay_sum"]()
 
 

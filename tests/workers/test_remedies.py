@@ -415,7 +415,7 @@ def test_remedies_work_in_two_processes(words, capfd):
 
 def test_each_error_has_a_case():
     known = [*CASES, *IN_TWO_PROCESSES]
-    for file in Path(dj.__file__).with_name("workers").glob("*.py"):
+    for file in Path(dj.__file__).with_name("_workers").glob("*.py"):
         for node in ast.walk(ast.parse(file.read_text("utf-8"))):
             if isinstance(node, ast.Raise) and node.exc:
                 parts = (x for x in ast.walk(node) if isinstance(x, ast.Constant))
