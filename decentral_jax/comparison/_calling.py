@@ -77,11 +77,12 @@ def next_state(
             for place, i in zip(places, found, strict=True):
                 new[place] = results[i]
         elif missing := [i for i in places if not (is_changed[i] or _stays(state[i]))]:
+            returned = ", ".join(type(x).__name__ for x in results)
             raise TypeError(
                 f"step must return the new value of its argument {missing[0]}, a "
                 f"{type(state[missing[0]]).__name__}, with the same structure, shapes, "
-                f"and dtypes, got {[type(x).__name__ for x in results]}: return the "
-                "new state first, in the order of the arguments, without constants."
+                f"and dtypes, got ({returned}): return the new state first, in the "
+                "order of the arguments, without constants."
             )
     return tuple(new)
 

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from decentral_jax._core.checks import check_bool, check_int, check_interval
+from decentral_jax._core.jax_private import inside_jit
 from decentral_jax._processes._interrupts import uninterrupted
 from decentral_jax._workers._workers import Workers, check_workers
 from decentral_jax.comparison import _methods
@@ -113,6 +114,11 @@ def compare(
       local        0.2  ...   100%              24
       ...
     """
+    if inside_jit():
+        raise TypeError(
+            "dj.compare must run outside of jax.jit, since it compiles each method "
+            "itself: remove the jit around the function that calls it."
+        )
     program = _checked_program(init, step, evaluate)
     link = _checked_link(network, compute)
     workers = _checked_workers(workers, network)

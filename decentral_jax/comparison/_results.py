@@ -225,9 +225,10 @@ class Comparison:
             how = "failed" if any(run.error for run in runs) else "diverged"
             loss = f"{how} in {ended} of {len(losses)}"
         elif len(losses) == 1:
-            loss = f"{losses[0]:#.4g}"
+            loss = _with_digits(losses[0], 4)
         else:
-            loss = f"{losses.mean():#.4g} ± {losses.std(ddof=1):#.2g}"
+            loss = f"{_with_digits(losses.mean(), 4)} ± "
+            loss += _with_digits(losses.std(ddof=1), 2)
         share, error = self.share(method), self.share_error(method)
         shown = "" if share is None or ended else f"{share + 0.0:.0%}"
         if error is not None and method not in (ALONE, ALL_REDUCE):
@@ -268,3 +269,8 @@ def _standard_error(samples: np.ndarray) -> float:
     """Returns that of their mean, or 0 for a single one."""
     count = len(samples)
     return float(samples.std(ddof=1)) / math.sqrt(count) if count > 1 else 0.0
+
+
+def _with_digits(x: float, digits: int) -> str:
+    """Formats a number with at least so many significant digits."""
+    return f"{x:.0f}" if 10 ** (digits - 1) <= abs(x) < 1e6 else f"{x:#.{digits}g}"

@@ -49,6 +49,7 @@ class Survey:
     counters: frozenset[int]  # positions of the Python numbers that the step changes
     optimizers: dict[int, Trained]  # by the positions of their states
     passes_params: bool  # whether `update` always gets the parameters
+    promoted: dict[int, Any]  # by position, the dtypes that weak types take in a step
     fingerprint: str  # Seeds for which it is equal can share a compiled step.
 
 
@@ -97,7 +98,20 @@ def surveys(
             except NewCounters as found:
                 counters |= found.positions
         trained = _optimizers(started, traced)
-        yield Survey(counters, trained, not lacks_params, _fingerprint(traced))
+        promoted = _promoted(started, traced)
+        yield Survey(
+            counters, trained, not lacks_params, promoted, _fingerprint(traced)
+        )
+
+
+def _promoted(started: Started, traced: Any) -> dict[int, Any]:
+    """Finds the arrays that `lax.scan` would promote, as a sum that begins with 0."""
+    after = jax.tree.structure(started.start).unflatten(traced.out_avals)
+    return {
+        position: after.arrays[position].dtype
+        for position, array in enumerate(started.start.arrays)
+        if getattr(array, "weak_type", False)
+    }
 
 
 def _like(gradient: Any, mark: Any) -> Any:

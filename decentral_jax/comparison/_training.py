@@ -116,8 +116,12 @@ class Trainer:
 
     def _started(self, seed: int) -> Started:
         task = self._task
-        counters = task.surveys[seed].counters
-        started = Started(task.program, self._tx, seed, task.part, counters)
+        survey = task.surveys[seed]
+        started = Started(task.program, self._tx, seed, task.part, survey.counters)
+        # The workers' copies have no weak types.
+        arrays = started.start.arrays
+        for position, dtype in survey.promoted.items():
+            arrays[position] = arrays[position].astype(dtype)
         states = started.skeleton.optimizers
         self.has_master = bool(states_in(states, AsynchronousState))
         return started

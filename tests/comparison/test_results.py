@@ -117,6 +117,10 @@ def test_times_without_a_clear_gain_may_be_chance():
     assert "the choice below" not in str(clear)
 
 
+def test_a_large_score_has_no_stray_point():
+    assert " 1235 ± 35 " in str(of_losses({0.1: {"ours": [1210.0, 1260.0]}}))
+
+
 def test_a_method_that_diverges_has_no_time():
     assert "ours" not in timed([0.5, math.nan], 0.1).times
 

@@ -355,6 +355,34 @@ def test_a_loss_is_not_taken_for_a_number_of_the_state():
         compare(init=lambda tx, seed: (0.0, train_state(tx, seed)), step=step)
 
 
+def test_a_sum_that_begins_with_0_becomes_real_as_in_a_scan():
+    def init(tx, seed):
+        return *plain(tx, seed), {"sum": jnp.asarray(0)}
+
+    def step(x, opt_state, log, batch, tx):
+        total, _ = jax.lax.scan(lambda y, z: (y + z, None), log["sum"], jnp.ones(2) / 8)
+        return *descend(tx, x, opt_state, batch), {"sum": total}
+
+    def evaluate(x, opt_state, log):
+        return log["sum"]
+
+    result = compare(init=init, step=step, evaluate=evaluate, methods={}, seeds=1)
+    assert result.losses("all-reduce") == STEPS / 4
+
+
+def test_a_missing_result_is_named_beside_the_state_of_tx():
+    def step(x, opt_state, batch, tx):
+        return descend(tx, x, opt_state, batch)[1:]
+
+    with pytest.raises(TypeError, match="must return the new value of its argument 0"):
+        compare(init=plain, step=step)
+
+
+def test_a_comparison_under_jit_is_refused():
+    with pytest.raises(TypeError, match="remove the jit"):
+        jax.jit(compare)()
+
+
 def test_statistics_are_the_mean_of_the_workers():
     def step(state, total, batch):
         return of_train_state(state, batch), total + batch.sum()

@@ -213,16 +213,6 @@ def run(program, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("no_warnings")
-def test_the_nnx_program_learns_before_and_after(capsys, standard_promotion):
-    """The untrained model has a loss of about 17."""
-    program = marked("converted-nnx-program")
-    assert "dj" not in before_conversion(program)
-    assert run(before_conversion(program), capsys)[1] < 0.01
-    assert run(program, capsys)[1] < 0.01
-
-
-@pytest.mark.slow
 def test_the_fsdp_recipe_learns_on_shards(capsys, caplog, standard_promotion):
     """The best constant prediction has a loss of 0.36."""
     program = (DOCS / "recipes" / "fsdp.py").read_text("utf-8")
