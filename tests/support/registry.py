@@ -1062,3 +1062,7 @@ _mark(
     no_derivative="its levels are rounded to bfloat16, so the exchange is a staircase",
 )
 _mark("powersgd", "ringleader", needs_init_of_parts=True)
+
+# The papers and the recommended calls, which run the costly shared tests. D-GraB orders
+# examples, so it is in `subjects.py`.
+CENTRAL = "detag_default", "detagm", "def_a_block", "apam", "mll_sgd", "send_less"
