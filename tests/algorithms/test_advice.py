@@ -83,30 +83,26 @@ def test_sophia_misses_the_optimum_with_different_data():
     assert accuracy(dj.all_reduce_sgd(sophia)) > 0.98
 
 
-def loss_on_different_data(tx, seed):
-    return digits.loss(digits.train(tx, steps=2000, own_classes=True, seed=seed))
+def loss_on_different_data(tx):
+    return digits.loss(digits.train(tx, steps=2000, own_classes=True))
 
 
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("seed", [0, 1])
-def test_one_bit_adam_on_different_data(seed):
+def test_one_bit_adam_on_different_data():
     row = marked("one-bit-adam")
     scope = {"dj": dj, "optax": optax, "lr": 1e-2}
     of_gradients, of_updates = (
-        loss_on_different_data(eval(code_in(row, call), scope), seed)
+        loss_on_different_data(eval(code_in(row, call), scope))
         for call in ("optax.chain", "dj.ef_sgd")
     )
     assert of_gradients < of_updates / 3
 
 
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("seed", [0, 1])
-def test_a_lower_rate_beats_def_on_different_data(seed):
+def test_a_lower_rate_beats_def_on_different_data():
     row = marked("lower-rate-on-different-data")
     advised = eval(code_in(row, "dj.ef_sgd"), {"dj": dj})
     block = dj.compression.random_block(64)
     lower_rate, detached = (
-        loss_on_different_data(tx, seed)
+        loss_on_different_data(tx)
         for tx in (
             advised(optax.sgd(0.005, momentum=0.9), block),
             dj.detached_sgd(optax.sgd(0.1, momentum=0.9), block, variant="DEF-A"),

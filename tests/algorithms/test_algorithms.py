@@ -1,7 +1,5 @@
 """Properties of single algorithms beyond their trajectories."""
 
-import functools
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -12,7 +10,7 @@ from jax import lax
 import decentral_jax as dj
 from decentral_jax._collectives.axis import WorkerAxis
 from tests.support.layouts import LAYOUTS, batched, named, nested_vmap, shard_map
-from tests.support.registry import ALGORITHMS, RING
+from tests.support.registry import ALGORITHMS, CENTRAL, RING
 
 GRADIENTS = np.random.default_rng(2).normal(size=(8, 12, 3)).astype(np.float32)
 
@@ -37,11 +35,11 @@ def run(tx, gradients=GRADIENTS, layout="vmap"):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(37)
 @pytest.mark.parametrize(
-    "layout", [pytest.param("vmap", marks=pytest.mark.slow), "shard_map"]
+    ("name", "layout"),
+    [(name, "shard_map") for name, x in ALGORITHMS.items() if not x.variant]
+    + [(name, "vmap") for name in CENTRAL],
 )
-@pytest.mark.parametrize("name", [n for n, a in ALGORITHMS.items() if not a.variant])
 def test_no_algorithm_broadcasts_implicitly(name, layout):
     """Programs may forbid it, with jax_numpy_rank_promotion="raise"."""
     algorithm = ALGORITHMS[name]
@@ -270,24 +268,25 @@ COMPRESSED = {
 
 
 @pytest.mark.slow
-@pytest.mark.sample(2)
-@pytest.mark.parametrize("rate", [0.0, 0.1])
-@pytest.mark.parametrize("name", COMPRESSED)
+@pytest.mark.parametrize(
+    ("name", "rate"),
+    [("CHOCO-SGD with signs", 0.1), ("compressed gossip", 0.0), ("BEER", 0.1)],
+)
 def test_recommended_consensus_rates_are_stable(name, rate):
     """Models that have come together may drift apart after thousands of steps."""
     tx = COMPRESSED[name](rate)
     targets = jax.random.normal(jax.random.key(0), (8, 500))
 
-    def step(carry, _):
+    def step(_, carry):
         params, state = carry
         updates, state = jax.vmap(tx.update, axis_name="workers")(
             params - targets, state, params
         )
-        return (optax.apply_updates(params, updates), state), None
+        return optax.apply_updates(params, updates), state
 
-    @functools.partial(jax.jit, static_argnums=1)
+    @jax.jit
     def run(carry, steps):
-        return jax.lax.scan(step, carry, length=steps)[0]
+        return jax.lax.fori_loop(0, steps, step, carry)
 
     early = run((targets, jax.vmap(tx.init)(targets)), 500)
     late = run(early, 5000)

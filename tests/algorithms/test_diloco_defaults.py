@@ -32,6 +32,7 @@ def trained(exchange, outer=None):
     return jax.jit(jax.vmap(train, axis_name="workers"))(TARGETS).mean(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "exchange",
     [BLOCKS, optax.chain(BLOCKS), dj.measure_agreement(BLOCKS)],
@@ -45,6 +46,7 @@ def test_late_changes_do_not_diverge(exchange):
     assert error(PUBLISHED) > 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "exchange",
     [dj.average_gradients(), FOUR_BITS, dj.measure_agreement(FOUR_BITS)],

@@ -611,14 +611,13 @@ def test_an_exchange_with_injected_feedback_averages_the_changes(x64):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("delay", [0, 2])
-def test_compressed_displacements(delay):
+def test_compressed_displacements():
     """DiLoCo with `exchange`: equal if nothing is lost, and close with few bits."""
     targets = np.random.default_rng(0).normal(size=(8, 64)).astype(np.float32)
 
     def mean_model(compressor):
         exchange = compressor and dj.error_feedback(compressor)
-        tx = dj.diloco(0.05, period=8, fragments=2, delay=delay, exchange=exchange)
+        tx = dj.diloco(0.05, period=8, fragments=2, delay=2, exchange=exchange)
 
         def train(target):
             def step(carry, _):
@@ -643,8 +642,15 @@ def test_compressed_displacements(delay):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("outer", [None, optax.sgd(0.5, momentum=0.5)])
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize(
+    ("layout", "outer"),
+    [
+        ("vmap", None),
+        ("shard_map", optax.sgd(0.5, momentum=0.5)),
+        ("pmap", None),
+        ("folded_2", optax.sgd(0.5, momentum=0.5)),
+    ],
+)
 def test_averages_of_sampled_clients(layout, outer):
     """Federated averaging: all workers take over the mean of the active ones."""
     period, rounds = 3, 4

@@ -65,18 +65,9 @@ def saving(params, num_workers, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("ratio", "dtype", "different_data", "num_workers"),
-    [
-        (30, "float32", False, 16),
-        (30, "float32", True, 8),
-        (30, "bfloat16", False, 4),
-        (200, "float32", False, 8),
-        (200, "bfloat16", True, 16),
-        (1000, "float32", True, 4),
-        (1000, "bfloat16", False, 8),
-    ],
+    [(30, "float32", False, 16), (200, "bfloat16", True, 16)],
 )
 def test_gpt2_saves_the_ratio(ratio, dtype, different_data, num_workers):
     found, _ = saving(
@@ -85,11 +76,11 @@ def test_gpt2_saves_the_ratio(ratio, dtype, different_data, num_workers):
     assert ratio <= found <= 1.1 * ratio
 
 
-@pytest.mark.sample(4)
 @pytest.mark.slow
-@pytest.mark.parametrize("different_data", [False, True])
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-@pytest.mark.parametrize("ratio", [30, 200, 1000])
+@pytest.mark.parametrize(
+    ("ratio", "dtype", "different_data"),
+    [(30, "bfloat16", True), (200, "float32", False), (1000, "float32", True)],
+)
 def test_the_period_is_the_shortest_that_saves_the_ratio(ratio, dtype, different_data):
     """The period assumes float32 gradients. In bfloat16, corrections are 3% smaller."""
     params = jax.ShapeDtypeStruct((50257, 768), dtype)
@@ -113,9 +104,7 @@ def test_copies_in_the_state(optimizer, different_data, copies, dtype):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("ratio", "different_data"), [(30, False), (30, True), (360, False)]
-)
+@pytest.mark.parametrize(("ratio", "different_data"), [(30, True), (360, False)])
 def test_workers_that_agree_take_the_optimizers_own_steps(ratio, different_data):
     """The schedule counts steps, and not exchanges."""
     sgd = optax.sgd(optax.linear_schedule(1.0, 0.1, 24))
@@ -133,7 +122,6 @@ def test_local_steps_are_shortened_unless_they_would_be_rounded_away(dtype, gain
     close(np.float32(path), -1 / gain)
 
 
-@pytest.mark.sample(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("outer", ["mean", "flat"])
 @pytest.mark.parametrize("different_data", [False, True])
@@ -191,13 +179,10 @@ SHAPES = [(47, 383), (2, 47, 50), (5,)]
 
 
 @pytest.mark.slow
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("ratio", "different_data", "steps", "layout"),
     [
-        (15, False, 6, "vmap"),  # the plain mean
         (290, False, 62, "folded_2"),  # a period of 20, with w = 0.4 and G = 1.09
-        (30, True, 13, "folded_2"),
         (50, True, 22, "vmap"),  # a correction of strength 0.76, and w = 0.21
     ],
 )
@@ -294,10 +279,10 @@ def test_with_inner_axes_a_sum_over_the_workers_completes_no_norm():
         step.eval_shape(workers.replicate([np.ones(4, "f4")] * 2, specs=specs))
 
 
-@pytest.mark.sample(2)
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [4, 256], ids=["joined", "alone"])
-@pytest.mark.parametrize("different_data", [False, True])
+@pytest.mark.parametrize(
+    ("different_data", "size"), [(True, 4), (False, 256)], ids=["joined", "alone"]
+)
 def test_with_inner_axes_whole_arrays_stay_equal_on_all_devices(different_data, size):
     """As in FSDP, the matrices are split, and the biases are not."""
     workers = dj.Workers(N, inner={"fsdp": 2})

@@ -96,8 +96,15 @@ def of_all_reduce(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("algorithm", ALGORITHMS)
-@pytest.mark.parametrize("name", RIGHT)
+@pytest.mark.parametrize(
+    ("name", "algorithm"),
+    [
+        ("decay in AdamW", "send_less"),
+        ("schedule-free SGD", "send_less"),
+        ("master weights in bfloat16", "send_less"),
+        *((name, "for_workers") for name in RIGHT),
+    ],
+)
 def test_it_decays_and_advances_as_after_an_all_reduce(name, algorithm):
     model = trained(ALGORITHMS[algorithm](RIGHT[name]), dtype_of(name))
     # In half precision, the period of `send_less` is 4.
@@ -106,8 +113,9 @@ def test_it_decays_and_advances_as_after_an_all_reduce(name, algorithm):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("algorithm", ALGORITHMS)
-@pytest.mark.parametrize("weight_decay", [0.0, 0.1])
+@pytest.mark.parametrize(
+    ("weight_decay", "algorithm"), [(0.0, "for_workers"), (0.1, "send_less")]
+)
 def test_lamb_keeps_its_pace_in_much_noise_and_is_faster_in_less(
     weight_decay, algorithm
 ):
@@ -130,9 +138,7 @@ def test_without_the_wrapper_adam_advances_less_than_half_as_far():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", ["decay in AdamW", "schedule-free AdamW", "follow_exchanges"]
-)
+@pytest.mark.parametrize("name", ["schedule-free AdamW", "follow_exchanges"])
 def test_the_outer_step_makes_up_for_shortened_local_steps(name):
     """Also if the optimizer holds a model, whose steps are not shortened."""
     model = trained(dj.send_less(RIGHT[name], ratio=200))
@@ -191,8 +197,8 @@ def test_the_remedies_for_an_average_inside_work(tx):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
-    [*ALGORITHMS.values(), functools.partial(dj.send_less, ratio=200)],
-    ids=[*ALGORITHMS, "ratio 200"],
+    [ALGORITHMS["for_workers"], functools.partial(dj.send_less, ratio=200)],
+    ids=["for_workers", "ratio 200"],
 )
 def test_a_frozen_leaf_keeps_its_bits(make):
     kinds = {"kernel": optax.set_to_zero(), "bias": ADAMW}
@@ -203,11 +209,14 @@ def test_a_frozen_leaf_keeps_its_bits(make):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["decay in AdamW", "decay in SGD"])
 @pytest.mark.parametrize(
-    "make",
-    [*ALGORITHMS.values(), functools.partial(dj.send_less, ratio=200)],
-    ids=[*ALGORITHMS, "ratio 200"],
+    ("make", "name"),
+    [
+        (ALGORITHMS["send_less"], "decay in SGD"),
+        (ALGORITHMS["for_workers"], "decay in AdamW"),
+        (functools.partial(dj.send_less, ratio=200), "decay in AdamW"),
+    ],
+    ids=["send_less", "for_workers", "ratio 200"],
 )
 def test_unused_rows_decay_as_on_one_machine(make, name):
     is_used = (np.arange(32) % 2 == 0)[:, None]

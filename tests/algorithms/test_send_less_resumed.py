@@ -1,5 +1,7 @@
 """`send_less`, resumed with other settings, goes on as if it had always had them."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -12,6 +14,17 @@ from tests.support.compressors import normal
 
 N, SIZE = 4, 256
 START = jnp.zeros(SIZE)
+ADAM = {x: dj.send_less(optax.adam(0.1, b2=0.9), ratio=x) for x in (30, 60, 400)}
+
+
+@functools.cache
+def compiled(tx):
+    def step(carry, grads):
+        params, state = carry
+        updates, state = tx.update(0.01 * grads, state, params)
+        return (params + updates, state), -updates.mean()
+
+    return jax.jit(jax.vmap(lambda *x: jax.lax.scan(step, *x), axis_name="workers"))
 
 
 def train(tx, state, steps, num_workers=N):
@@ -19,14 +32,7 @@ def train(tx, state, steps, num_workers=N):
     slopes = 1 + 10 * normal((num_workers, steps, SIZE), seed=steps)
     # The workers' gradients also differ lastingly, by as much in both directions.
     slopes += 3 * np.float32([1, -1] * (num_workers // 2))[:, None, None]
-
-    def step(carry, grads):
-        params, state = carry
-        updates, state = tx.update(0.01 * grads, state, params)
-        return (params + updates, state), -updates.mean()
-
-    run = jax.vmap(lambda *x: jax.lax.scan(step, *x), axis_name="workers")
-    state, progress = jax.jit(run)(state, slopes)
+    state, progress = compiled(tx)(state, slopes)
     return state, np.asarray(progress).mean(0)
 
 
@@ -43,7 +49,7 @@ def test_with_other_settings_the_pace_stays_right(
     old, new, num_workers, tmp_path, standard_promotion
 ):
     """At the ratio 400, the local steps are shortened. Adam soon forgets."""
-    before, after = (dj.send_less(optax.adam(0.1, b2=0.9), ratio=x) for x in (old, new))
+    before, after = ADAM[old], ADAM[new]
     workers, state = fresh(before)
     with Checkpoints(tmp_path, workers) as checkpoints:
         checkpoints.save(216, *train(before, state, 216)[0])

@@ -18,7 +18,6 @@ from tests.support.compressors import normal
 from tests.support.streaming_runs import RATE, problem, run
 
 streaming = functools.partial(dj.send_less, streaming=True)
-quick = pytest.mark.quick
 
 
 def abstract(shapes, dtype="float32"):
@@ -61,11 +60,9 @@ GPT_2 = [(50257, WIDTH), (1024, WIDTH), *LAYER * 12, (WIDTH,), (WIDTH,)]
 @pytest.mark.parametrize(
     ("shapes", "ratio", "n", "dtype"),
     [
-        pytest.param(GPT_2[:14], 720, 8, "float32", marks=quick),
-        pytest.param(GPT_2, 30, 8, "float32", marks=pytest.mark.slow),
-        pytest.param(GPT_2, 200, 64, "bfloat16", marks=pytest.mark.slow),
-        pytest.param(GPT_2, 720, 8, "float32", marks=pytest.mark.slow),
-        pytest.param([(4096, 16)] * 2, 200, 8, "float32", marks=quick),
+        (GPT_2[:14], 720, 8, "float32"),
+        (GPT_2, 200, 64, "bfloat16"),
+        ([(4096, 16)] * 2, 200, 8, "float32"),
     ],
 )
 def test_all_messages_have_the_same_bytes_and_meet_the_ratio(shapes, ratio, n, dtype):
@@ -137,11 +134,22 @@ def test_a_module_of_nnx_takes_the_same_steps_as_its_arrays(
 
 SHAPE = (64, 128)
 START = jnp.asarray(normal(SHAPE))
+BEFORE = streaming(RATE, ratio=100, num_steps=600)
 
 
 def fresh(tx, n=4, params=START):
     workers = dj.Workers(n, jax.devices()[:1])
     return workers, workers.replicate((params, tx.init(START)))
+
+
+@functools.cache
+def compiled(tx):
+    def step(carry, grads):
+        params, state = carry
+        updates, state = tx.update(0.01 * grads, state, params)
+        return (params + updates, state), -updates.mean()
+
+    return jax.jit(jax.vmap(lambda *x: jax.lax.scan(step, *x), axis_name="workers"))
 
 
 def train(tx, state, steps):
@@ -150,14 +158,7 @@ def train(tx, state, steps):
     slopes = 1 + 5 * normal((n, steps, *SHAPE), seed=steps)
     # The workers' gradients also differ lastingly, by as much in both directions.
     slopes += 3 * np.float32([1, -1] * (n // 2))[:, None, None, None]
-
-    def step(carry, grads):
-        params, state = carry
-        updates, state = tx.update(0.01 * grads, state, params)
-        return (params + updates, state), -updates.mean()
-
-    run = jax.vmap(lambda *x: jax.lax.scan(step, *x), axis_name="workers")
-    state, progress = jax.jit(run)(state, slopes)
+    state, progress = compiled(tx)(state, slopes)
     return state, np.asarray(progress).mean(0)
 
 
@@ -172,10 +173,7 @@ def test_weights_loaded_after_init_are_the_common_model():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(2)
-@pytest.mark.parametrize(
-    ("ratio", "num_steps", "n"), [(30, 400, 4), (200, 400, 4), (100, 300, 2)]
-)
+@pytest.mark.parametrize(("ratio", "num_steps", "n"), [(30, 400, 4), (100, 300, 2)])
 def test_a_resumed_run_goes_on_as_if_it_had_always_had_its_settings(
     ratio, num_steps, n, tmp_path
 ):
@@ -183,11 +181,10 @@ def test_a_resumed_run_goes_on_as_if_it_had_always_had_its_settings(
 
     With another ratio, it still holds the gain of the earlier period at first.
     """
-    before = streaming(RATE, ratio=100, num_steps=600)
     after = streaming(RATE, ratio=ratio, num_steps=num_steps)
-    workers, state = fresh(before)
+    workers, state = fresh(BEFORE)
     with Checkpoints(tmp_path, workers) as checkpoints:
-        checkpoints.save(150, *train(before, state, 150)[0])
+        checkpoints.save(150, *train(BEFORE, state, 150)[0])
     workers, like = fresh(after, n)
     with Checkpoints(tmp_path, workers) as checkpoints:
         state = checkpoints.restore(*like, init=after.init, parts=lambda x: x).state

@@ -73,12 +73,13 @@ def assert_same_bits(found, expected):
         assert np.asarray(x).tobytes() == np.asarray(y).tobytes()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "layout",
     [
-        pytest.param(x, marks=pytest.mark.quick) if x == "shard_map" else x
-        for x in LAYOUTS
+        "shard_map",
+        pytest.param("vmap", marks=pytest.mark.slow),
+        pytest.param("pmap", marks=pytest.mark.slow),
+        pytest.param("folded_2", marks=pytest.mark.slow),
     ],
 )
 def test_all_dtypes_arrive_as_they_were_sent(layout):
@@ -102,10 +103,10 @@ def test_keys_and_weak_types_are_gathered_as_they_are():
     assert product.dtype == jnp.bfloat16
 
 
-@pytest.mark.sample(2)
 @pytest.mark.slow
-@pytest.mark.parametrize("layout", ["shard_map", "folded_4"])
-@pytest.mark.parametrize("function", [gather, all_to_all])
+@pytest.mark.parametrize(
+    ("function", "layout"), [(gather, "folded_4"), (all_to_all, "shard_map")]
+)
 def test_derivatives_pass_through_a_joined_message(function, layout):
     def derivatives(x):
         def mixed(x):
@@ -120,10 +121,10 @@ def test_derivatives_pass_through_a_joined_message(function, layout):
     jax.tree.map(np.testing.assert_array_equal, found, expected)
 
 
-@pytest.mark.sample(3)
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [8, 4, 2])
-@pytest.mark.parametrize("function", [gather, all_to_all])
+@pytest.mark.parametrize(
+    ("function", "count"), [(gather, 8), (gather, 2), (all_to_all, 4)]
+)
 def test_all_dtypes_share_one_hop(function, count):
     workers = dj.Workers(N, jax.devices()[:count])
     found = collectives(workers.spmd(function), random_bits(N, N, 3))
@@ -173,19 +174,15 @@ def test_a_gather_in_one_hop_is_counted_as_a_gather():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
-    ("options", "weighted", "hops"),
+    ("options", "weighted", "hops", "count"),
     [
-        pytest.param({}, False, 4, marks=pytest.mark.quick),
-        ({"streaming": True}, False, 2),
-        ({}, True, 5),
-        ({"streaming": True}, True, 2),
-        ({"different_data": True}, False, 9),
+        ({}, False, 4, 8),
+        ({"streaming": True}, True, 2, 4),
+        ({"different_data": True}, False, 9, 4),
     ],
     ids=str,
 )
-@pytest.mark.parametrize("count", [8, 4])
 def test_hops_of_send_less(options, weighted, hops, count):
     workers = dj.Workers(N, jax.devices()[:count])
     tx = dj.send_less(0.1, ratio=30, num_steps=100, **options)
@@ -224,10 +221,10 @@ def targets_of(count):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(3)
-@pytest.mark.parametrize("layout", ["shard_map", "folded_4"])
-@pytest.mark.parametrize("weighted", [False, True])
-@pytest.mark.parametrize("streaming", [False, True])
+@pytest.mark.parametrize(
+    ("streaming", "weighted", "layout"),
+    [(False, True, "shard_map"), (True, False, "folded_4")],
+)
 def test_send_less_has_the_bits_of_native_collectives(
     streaming, weighted, layout, monkeypatch
 ):
@@ -244,19 +241,21 @@ def test_send_less_has_the_bits_of_native_collectives(
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param(x, marks=[pytest.mark.quick] * (x == "send_less_streaming"))
-        for x in ALGORITHMS
+        "send_less",
+        "send_less_streaming",
+        "def_a_block",
+        "ef_sgd_bidirectional",
+        "step_ahead_whole",
     ],
 )
 def test_a_shared_message_changes_no_finding_about_a_step(name, monkeypatch):
     """To an analysis, each array in a message might seem to depend on all others."""
     algorithm = ALGORITHMS[name]
     workers = dj.Workers(named(algorithm.shape), inner={"fsdp": 2})
-    split_alike = name in ("clipped_gossip", "ringleader", "step_ahead_whole")
+    split_alike = name == "step_ahead_whole"
     specs = [P("fsdp"), P("fsdp"), P("fsdp") if split_alike else P()]
     # Rows of equal length would share one array, and so one norm.
     arrays = [np.ones((24, length), "f4") for length in (16, 24, 32)]

@@ -73,8 +73,15 @@ def mixed_by(layout, names):
     return LAYOUTS[layout](every_case)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize(
+    "layout",
+    [
+        pytest.param("vmap", marks=pytest.mark.slow),
+        pytest.param("shard_map", marks=pytest.mark.slow),
+        pytest.param("pmap", marks=pytest.mark.slow),
+        "folded_2",
+    ],
+)
 def test_equals_the_matrix_product(layout, x64):
     run = mixed_by(layout, CASES)
     for step in (0, 2, 7):
@@ -239,6 +246,7 @@ def test_residual_after_ten_rounds(x64):
     np.testing.assert_allclose([plain.mean(), fast.mean()], 1 / N, atol=1e-14)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_2"])
 def test_an_exact_average_now_and_then(layout):
     """In such a round, gossip needs one all-reduce instead of n - 1 messages."""
@@ -327,10 +335,16 @@ def test_one_worker():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize(
-    "dtype",
-    [pytest.param(jnp.float16, marks=pytest.mark.quick), jnp.bfloat16, jnp.float32],
+    ("layout", "dtype"),
+    [
+        ("vmap", jnp.float16),
+        ("shard_map", jnp.float16),
+        ("pmap", jnp.bfloat16),
+        ("folded_4", jnp.float32),
+        ("folded_2", jnp.float16),
+        ("one_device", jnp.bfloat16),
+    ],
 )
 def test_means_do_not_overflow(layout, dtype):
     """The mean of representable values is representable, even if their sum is not."""
@@ -350,8 +364,10 @@ def test_means_do_not_overflow(layout, dtype):
         np.testing.assert_allclose(found, expected, rtol=1e-2, err_msg=name)
 
 
-@pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
-@pytest.mark.parametrize("num_devices", [8, 2, 1])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("num_devices", "bad"), [(8, np.inf), (2, -np.inf), (1, np.nan)]
+)
 def test_nonfinite_values_reach_only_neighbors(num_devices, bad):
     """Also with dense topologies, for which a matrix product computes the sums."""
     n = 32
@@ -373,10 +389,8 @@ def test_nonfinite_values_reach_only_neighbors(num_devices, bad):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
-    ("layout", "n"),
-    [("vmap", 8), ("folded_2", 8), ("shard_map", 8), ("vmap", 32), ("folded_4", 32)],
+    ("layout", "n"), [("shard_map", 8), ("vmap", 32), ("folded_4", 32)]
 )
 def test_differences_sum_to_zero(layout, n):
     """The sum of all differences is zero up to their own rounding, not the values'."""

@@ -38,16 +38,18 @@ def next_order(tx, mark=lambda state: state):
     return run
 
 
-@pytest.mark.parametrize("second", [SPLIT, P("workers")], ids=["all", "some"])
 @pytest.mark.parametrize(
-    "tx",
+    ("tx", "second"),
     [
-        dj.d_grab(8, 4),
-        dj.d_grab(8, 4, sketch=4),
-        dj.grab(8),
-        dj.kernel_halving(8, 4, epochs=2),
-        dj.random_reshuffling(8),
+        (dj.d_grab(8, 4), P("workers")),
+        pytest.param(dj.d_grab(8, 4, sketch=4), SPLIT, marks=pytest.mark.slow),
+        pytest.param(dj.grab(8), SPLIT, marks=pytest.mark.slow),
+        pytest.param(
+            dj.kernel_halving(8, 4, epochs=2), P("workers"), marks=pytest.mark.slow
+        ),
+        pytest.param(dj.random_reshuffling(8), SPLIT, marks=pytest.mark.slow),
     ],
+    ids=["d_grab", "sketched", "grab", "kernel_halving", "random_reshuffling"],
 )
 def test_the_devices_of_a_worker_find_the_order_of_the_whole_model(tx, second):
     run = next_order(tx)
@@ -74,6 +76,7 @@ def test_types_that_leave_a_doubt_are_refused(fn, second, standard_promotion):
         on_mesh(fn, (SPLIT, second))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [{"outer": "mean"}, {"outer": "flat"}, {"streaming": True}],
@@ -96,6 +99,7 @@ def test_an_axis_without_a_name_couples_nothing(options, standard_promotion):
     np.testing.assert_array_equal(first[..., :3], second[..., :3])
 
 
+@pytest.mark.slow
 def test_groups_with_states_of_their_own_stay_independent():
     tx = dj.d_grab(8, 4)
     run = next_order(tx, lambda state: lax.pcast(state, "model", to="varying"))
@@ -186,6 +190,7 @@ def test_an_inner_name_keeps_the_outer_model_axis():
     np.testing.assert_allclose(found, unsplit(dj.consensus_distance), rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_devices_that_share_all_parameters_share_their_order_unless_they_are_runs():
     tx = dj.d_grab(8, 4)
 
@@ -210,7 +215,6 @@ def test_a_leaf_that_workers_share_does_not_make_them_one_model():
     np.testing.assert_array_equal(np.asarray(found)[:, 0, 0], [1, 0, 1, 1])
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("names", "message"),
     [

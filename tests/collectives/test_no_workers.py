@@ -13,7 +13,6 @@ def mesh():
     return jax.make_mesh((4, 2), ("data", "model"), axis_types=(AxisType.Auto,) * 2)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("axis_name", ["workers", "data"])
 def test_a_program_under_jit_learns_of_workers_and_sites(axis_name):
     ways = r"no other name is.*workers\.spmd\(step, batch_argnames.*dj\.sites\.Site"

@@ -13,9 +13,6 @@ from decentral_jax._collectives.plans import (
     partial_permutations,
 )
 
-# The default run has all cases, because they compile next to nothing.
-pytestmark = pytest.mark.quick
-
 SLOW = [HealthCheck.too_slow]  # a loaded machine is not a failure
 
 

@@ -64,8 +64,17 @@ def messages_for(topology):
     }
 
 
-@pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("graph", GRAPHS)
+@pytest.mark.parametrize(
+    ("graph", "layout"),
+    [
+        ("chain", "pmap"),
+        ("tree", "folded_4"),
+        ("tree", "shard_map"),
+        ("one way", "folded_2"),
+        ("complete", "vmap"),
+        ("no edges", "one_device"),
+    ],
+)
 def test_each_row_reaches_its_neighbor(graph, layout):
     topology = GRAPHS[graph]
     messages = messages_for(topology)
@@ -115,7 +124,6 @@ BAD = {
 }
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("name", BAD)
 def test_bad_input(name):
     messages, topology, error, text = BAD[name]

@@ -15,9 +15,14 @@ def small_groups(monkeypatch):
     monkeypatch.setattr(sequencing, "BUCKET_BYTES", 8)
 
 
-@pytest.mark.parametrize("layout", ["shard_map", "folded_2", "vmap"])
 @pytest.mark.parametrize(
-    "name", ["detag_default", "detagm", "detagm_phase_end", "detag_local_steps"]
+    ("name", "layout"),
+    [
+        ("detag_default", "shard_map"),
+        pytest.param("detagm", "folded_2", marks=pytest.mark.slow),
+        pytest.param("detagm_phase_end", "vmap", marks=pytest.mark.slow),
+        pytest.param("detag_local_steps", "shard_map", marks=pytest.mark.slow),
+    ],
 )
 def test_detag_in_groups_equals_its_reference(name, layout, x64):
     path = LAYOUTS[layout](trajectory(ALGORITHMS[name].make(schedule)))(problem())

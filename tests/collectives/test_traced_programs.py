@@ -65,7 +65,6 @@ def test_max_degree_messages_per_dtype(topology):
     assert messages(topology, TREE) == expected
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("schedule", [ONE_PEER, BASE, VARIED])
 def test_each_branch_of_a_schedule_sends_its_own_round(schedule):
     step = LAYOUTS["shard_map"](lambda x, t: dj.mix(x, schedule, step=t))

@@ -59,18 +59,13 @@ def train(layout, algorithm):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(5)
-@pytest.mark.parametrize("layout", ["folded_4", "folded_2", "one_per_device"])
 @pytest.mark.parametrize(
-    "name",
+    ("name", "layout"),
     [
-        "d_psgd",
-        "d2",
-        "detag_default",
-        "detag",
-        "sgp",
-        "d_psgd_one_peer",
-        "choco_sgd_top_k",
+        ("detag_default", "one_per_device"),
+        ("sgp", "folded_4"),
+        ("d_psgd_one_peer", "folded_2"),
+        ("choco_sgd_top_k", "folded_4"),
     ],
 )
 def test_another_transport_gives_the_same_trajectory(monkeypatch, name, layout):

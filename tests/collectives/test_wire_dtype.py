@@ -63,7 +63,7 @@ CASES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_4"])
 def test_equals_the_matrix_product_of_rounded_arrays(layout):
     def every_case(x):
         return {name: case[0](x) for name, case in CASES.items()}

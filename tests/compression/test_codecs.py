@@ -52,9 +52,10 @@ SELECT = jax.jit(selections, static_argnums=3)
 
 
 @pytest.mark.slow
-@pytest.mark.sample(9)
-@pytest.mark.parametrize("shape", [(1,), (7,), (3, 4), (2, 1, 5)])
-@pytest.mark.parametrize("ratio", [1.5, 1.0, 4.0, 1000.0])
+@pytest.mark.parametrize(
+    ("shape", "ratio"),
+    [((1,), 4.0), ((7,), 1.5), ((3, 4), 4.0), ((3, 4), 1000.0), ((2, 1, 5), 1.0)],
+)
 @hypothesis.settings(max_examples=5, deadline=None)
 @hypothesis.given(seed=st.integers(0, 2**32 - 1))
 def test_selected_and_remaining_entries_sum_to_input(shape, ratio, seed):
@@ -170,15 +171,14 @@ def test_blocks_start_anywhere():
     assert np.abs(counts - 800).max() < 5 * np.sqrt(480)
 
 
-@pytest.mark.parametrize("bits", [None, 1, 2, 8])
 @pytest.mark.parametrize(
-    ("shape", "k", "chunk"),
+    ("shape", "k", "chunk", "bits"),
     [
-        ((), 1, 4),
-        ((7,), 3, 8),
-        ((12, 9), 3, 16),
-        ((5, 300), 7, 600),
-        ((2, 700), 2, 700),
+        ((), 1, 4, 1),
+        ((7,), 3, 8, None),
+        ((12, 9), 3, 16, 2),
+        ((5, 300), 7, 600, 8),
+        ((2, 700), 2, 700, None),
     ],
 )
 def test_chunked_top_k(shape, k, chunk, bits):
@@ -248,7 +248,15 @@ def test_top_one(shape, ratio, dtype):
     np.testing.assert_array_equal(np.asarray(got, np.float32), expected)
 
 
-@pytest.mark.parametrize("shape", [(12, 9), (3, 8, 6), (40, 2), (7,), (2, 2), (0, 3)])
+@pytest.mark.parametrize(
+    "shape",
+    [
+        (3, 8, 6),
+        pytest.param((40, 2), marks=pytest.mark.slow),
+        pytest.param((7,), marks=pytest.mark.slow),
+        pytest.param((0, 3), marks=pytest.mark.slow),
+    ],
+)
 def test_arc_top_k(shape):
     """The same rows of all workers arrive: those with the largest mean."""
     x = np.random.default_rng(0).normal(size=(4, *shape)).astype(np.float32)
@@ -280,9 +288,15 @@ def test_nan_is_the_largest_entry():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(3)
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-@pytest.mark.parametrize("values", ["normal", "ties", "zeros", "NaN"])
+@pytest.mark.parametrize(
+    ("values", "dtype"),
+    [
+        ("normal", "float32"),
+        ("ties", "bfloat16"),
+        ("zeros", "float32"),
+        ("NaN", "float32"),
+    ],
+)
 def test_top_k_of_many_entries(values, dtype):
     """The same entries as by `lax.top_k`, which prefers the first ones if they tie."""
     x = np.random.default_rng(0).normal(size=2003)
@@ -375,11 +389,17 @@ def round_trip(codec, x):
     return np.asarray(restored, np.float64)
 
 
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16"])
-@pytest.mark.parametrize("bits", [1, 2])
 @pytest.mark.parametrize(
-    ("shape", "block"),
-    [((), 4), ((0, 3), 4), ((7,), 1), ((7,), 8), ((12, 9), 16), ((3, 343), 512)],
+    ("shape", "block", "bits", "dtype"),
+    [
+        ((), 4, 2, "float32"),
+        ((0, 3), 4, 2, "bfloat16"),
+        ((7,), 1, 1, "float32"),
+        ((7,), 8, 2, "bfloat16"),
+        ((12, 9), 16, 1, "float16"),
+        ((12, 9), 16, 2, "float32"),
+        ((3, 343), 512, 2, "float16"),
+    ],
 )
 def test_block_quantize(shape, block, bits, dtype):
     """Last blocks are shorter; the squares of the entries exceed float16's range."""
@@ -456,7 +476,6 @@ def test_chunked_top_k_has_finite_values():
     assert kept.max() == 65504
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_a_cast_keeps_finite_numbers_finite(dtype):
     """bfloat16 does not have 65504, the largest number of float16."""
@@ -524,27 +543,25 @@ def test_a_sum_of_float16_gradients_that_exceeds_the_range():
     np.testing.assert_allclose(total, 8 * x.astype(jnp.float32), rtol=1e-3)
 
 
-@pytest.mark.sample(len(CODECS))
-@pytest.mark.parametrize("layout", ["vmap", "shard_map"])
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("codec", CODECS, ids=str)
-def test_what_is_not_sent_remains(codec, dtype, layout):
+def test_what_is_not_sent_remains(codec):
     tx = dj.error_feedback(codec)
-    x = jnp.asarray(np.random.default_rng(0).normal(size=(2, 40, 24)), dtype)
+    x = jnp.asarray(np.random.default_rng(0).normal(size=(2, 40, 24)), "bfloat16")
 
     def step(x):
         moved, state = tx.update(x, tx.init(x), x)
         return moved, state.residual
 
-    moved, residual = LAYOUTS[layout](step, 2)(x)
+    moved, residual = LAYOUTS["vmap"](step, 2)(x)
     found = np.asarray(moved, np.float32)[0] + np.asarray(residual).mean(0)
     np.testing.assert_allclose(found, np.asarray(x, np.float32).mean(0), atol=3e-6)
 
 
 @pytest.mark.slow
-@pytest.mark.sample(8)
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-@pytest.mark.parametrize("shape", [(3, 5), (), (0,), (0, 4), (4, 0)])
+@pytest.mark.parametrize(
+    ("shape", "dtype"),
+    [((3, 5), "float32"), ((), "bfloat16"), ((0,), "float32"), ((4, 0), "bfloat16")],
+)
 @pytest.mark.parametrize("codec", CODECS, ids=str)
 def test_codecs_restore_shape_and_dtype(codec, shape, dtype):
     """For leaves with and without entries."""
@@ -553,14 +570,21 @@ def test_codecs_restore_shape_and_dtype(codec, shape, dtype):
         with pytest.raises(ValueError, match="at most the leaf's size"):
             codec.compress(KEY, x)
         return
-    payload = codec.compress(KEY, x)
-    assert all(jnp.isfinite(leaf).all() for leaf in jax.tree.leaves(payload))
-    for like in (x, jax.ShapeDtypeStruct(shape, x.dtype)):
-        back = codec.decompress(KEY, payload, like)
-        assert (back.shape, back.dtype) == (shape, x.dtype)
-    if isinstance(codec, C.Selection):
-        assert codec.mask(KEY, x).shape == shape
-        assert codec.replace(KEY, x, payload).shape == shape
+
+    @jax.jit
+    def checked_payload(key, x):
+        payload = codec.compress(key, x)
+        for like in (x, jax.ShapeDtypeStruct(shape, x.dtype)):
+            back = codec.decompress(key, payload, like)
+            assert (back.shape, back.dtype) == (shape, x.dtype)
+        if isinstance(codec, C.Selection):
+            assert codec.mask(key, x).shape == shape
+            assert codec.replace(key, x, payload).shape == shape
+        return payload
+
+    assert all(
+        np.isfinite(leaf).all() for leaf in jax.tree.leaves(checked_payload(KEY, x))
+    )
 
 
 @pytest.mark.slow

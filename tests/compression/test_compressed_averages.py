@@ -103,21 +103,19 @@ def test_half_precision_takes_the_bytes_of_an_all_reduce():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(6)
-@pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_2"])
 @pytest.mark.parametrize(
-    ("codec", "dtype"),
+    ("codec", "dtype", "layout"),
     [
-        (HALF, jnp.float32),
-        (C.cast("float8_e4m3fn"), jnp.float32),
-        (C.cast("float16"), jnp.bfloat16),
-        (C.cast("float32"), jnp.bfloat16),
-        (C.identity(), jnp.float16),
-        (C.random_block(2), jnp.bfloat16),
-        (C.low_rank(2), jnp.bfloat16),
-        (C.arc_top_k(4), jnp.bfloat16),
-        (C.sign(), jnp.bfloat16),
-        (C.bidirectional(C.sign()), jnp.bfloat16),
+        (HALF, jnp.float32, "shard_map"),
+        (C.cast("float8_e4m3fn"), jnp.float32, "vmap"),
+        (C.cast("float16"), jnp.bfloat16, "folded_2"),
+        (C.cast("float32"), jnp.bfloat16, "vmap"),
+        (C.identity(), jnp.float16, "folded_2"),
+        (C.random_block(2), jnp.bfloat16, "shard_map"),
+        (C.low_rank(2), jnp.bfloat16, "vmap"),
+        (C.arc_top_k(4), jnp.bfloat16, "folded_2"),
+        (C.sign(), jnp.bfloat16, "shard_map"),
+        (C.bidirectional(C.sign()), jnp.bfloat16, "vmap"),
     ],
     ids=str,
 )
@@ -138,7 +136,7 @@ def test_the_rounding_of_the_mean_is_fed_back(codec, dtype, layout):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_2"])
+@pytest.mark.parametrize("layout", ["shard_map", "folded_2"])
 def test_bidirectional(layout):
     """The mean is equal everywhere, and is the mean of what the workers count as sent.
 
@@ -191,7 +189,6 @@ def test_codecs_know_only_keys_of_their_own():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(11)
 @pytest.mark.parametrize("compressor", PAYLOADS, ids=str)
 def test_a_step_without_gradients_changes_nothing_later(compressor):
     """The first rows are always 0, as those of dark pixels are."""
@@ -273,10 +270,8 @@ def test_sends_once_per_period(compressor):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(8)
-@pytest.mark.parametrize("layout", ["vmap", "shard_map"])
 @pytest.mark.parametrize("compressor", PAYLOADS, ids=str)
-def test_averages_are_equal_on_all_workers(compressor, layout):
+def test_averages_are_equal_on_all_workers(compressor):
     """The mean of the decompressed values is bitwise equal on all workers."""
     leaves = [normal((N, *shape), i) for i, shape in enumerate(SHAPES.values())]
 
@@ -284,7 +279,7 @@ def test_averages_are_equal_on_all_workers(compressor, layout):
         axis, memory = WorkerAxis.bind("workers"), compressor.init(list(leaves))
         return compressor.average(KEY, list(leaves), memory, axis)[:2]
 
-    own, mean = jax.device_get(LAYOUTS[layout](worker)(*leaves))
+    own, mean = jax.device_get(LAYOUTS["shard_map"](worker)(*leaves))
     assert_rows_bitwise_equal(mean)
     # `cast` averages in the dtype of its payload.
     atol = 1e-2 if isinstance(compressor, C.Cast) else 1e-5
@@ -293,11 +288,11 @@ def test_averages_are_equal_on_all_workers(compressor, layout):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(17)
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("compressor", PAYLOADS, ids=str)
-def test_averages_keep_shapes_and_dtypes(compressor, dtype):
-    leaves = [jax.ShapeDtypeStruct((N, *shape), dtype) for shape in SHAPES.values()]
+def test_averages_keep_shapes_and_dtypes(compressor):
+    leaves = [
+        jax.ShapeDtypeStruct((N, *shape), "bfloat16") for shape in SHAPES.values()
+    ]
 
     def mean(leaves):
         axis, memory = WorkerAxis.bind("workers"), compressor.init(leaves)

@@ -35,7 +35,6 @@ COMPRESSORS = {
     "top_k": C.top_k(4),
     "top_one": C.top_one(4),
 }
-CODECS = [name for name, x in COMPRESSORS.items() if isinstance(x, C.Codec)]
 
 
 @pytest.fixture
@@ -107,7 +106,6 @@ ELSEWHERE = {"random_block": {"mask", "replace"}, "random_k": {"mask"}}
 
 
 @pytest.mark.slow
-@pytest.mark.sample(5)
 @pytest.mark.parametrize("name", COMPRESSORS)
 def test_each_overridden_method_is_called_leaf_by_leaf(name, many):
     for method in set(public_methods(COMPRESSORS[name])) - ELSEWHERE.get(name, set()):
@@ -121,9 +119,17 @@ def test_each_overridden_method_is_called_leaf_by_leaf(name, many):
         assert all(x.shape != (len(many), *SHAPE) for x in arrays), method
 
 
-@pytest.mark.sample(14)
-@pytest.mark.parametrize("layout", ["vmap", "shard_map"])
-@pytest.mark.parametrize("name", CODECS)
+@pytest.mark.parametrize(
+    ("name", "layout"),
+    [
+        pytest.param("block_quantize", "vmap", marks=pytest.mark.slow),
+        ("cast", "shard_map"),
+        pytest.param("cosine_senders", "vmap", marks=pytest.mark.slow),
+        ("random_block", "vmap"),
+        ("top_k", "shard_map"),
+        pytest.param("top_one", "vmap", marks=pytest.mark.slow),
+    ],
+)
 def test_an_own_decompress_changes_both_results(name, layout):
     codec = COMPRESSORS[name]
 
@@ -139,7 +145,9 @@ def test_an_own_decompress_changes_both_results(name, layout):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", CODECS)
+@pytest.mark.parametrize(
+    "name", ["chunked_top_k", "identity", "quantize", "random_k", "sign"]
+)
 def test_an_own_compress_changes_both_results(name):
     codec = COMPRESSORS[name]
 
@@ -154,7 +162,17 @@ def test_an_own_compress_changes_both_results(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", COMPRESSORS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        "bidirectional",
+        "block_quantize",
+        "cosine_top_k",
+        "low_rank",
+        "random_block",
+        "top_k",
+    ],
+)
 def test_the_shortcuts_compute_what_the_methods_do(name, many):
     def both(leaves):
         modified, _ = spied(COMPRESSORS[name], "init")
@@ -215,6 +233,7 @@ def stepping(tx: optax.GradientTransformation):
     return lambda leaves: tx.update(leaves, tx.init(leaves), leaves)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_an_own_codec_may_call_the_host_with_many_small_leaves(algorithm, many):
     found, expected = (
@@ -233,9 +252,19 @@ def test_an_own_selection_may_call_the_host_with_many_small_leaves(algorithm, ma
 
 
 @pytest.mark.slow
-@pytest.mark.sample(9)
-@pytest.mark.parametrize("name", ["random_block", "top_k"])
-@pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.parametrize(
+    ("algorithm", "name"),
+    [
+        ("ef_sgd", "top_k"),
+        ("detached_sgd", "random_block"),
+        ("detached_sgd", "top_k"),
+        ("cser", "random_block"),
+        ("gradient_differences", "top_k"),
+        ("diloco", "random_block"),
+        ("choco_sgd", "top_k"),
+        ("beer", "random_block"),
+    ],
+)
 def test_algorithms_call_each_overridden_method(algorithm, name, many):
     methods = {"compress", "decompress", "encode", "flatten_for", "keys"}
     if algorithm not in ("choco_sgd", "beer"):  # gossip averages nothing

@@ -59,6 +59,7 @@ def test_what_is_not_finite_is_not_rounded_to_zero(bad):
     assert not np.isfinite(rounded(KEEPING, np.float32([0, 1, bad]))).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [C.sign(), C.top_k(16), KEEPING], ids=str)
 def test_a_small_leaf_trains_beside_one_whose_steps_are_a_thousand_times_longer(codec):
     tx = dj.ef_sgd(0.05, C.bidirectional(codec))

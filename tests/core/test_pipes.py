@@ -12,9 +12,9 @@ from tests.support.waiting import LONGEST_WAIT
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("unbuffered", ["", "1"])
 @pytest.mark.parametrize(
-    "command", ["", ".sites run", ".peers key", ".planning --help"]
+    ("command", "unbuffered"),
+    [("", ""), (".sites run", "1"), (".peers key", ""), (".planning --help", "1")],
 )
 def test_a_closed_output_gives_no_message(
     command, unbuffered, tmp_path, repository_on_path

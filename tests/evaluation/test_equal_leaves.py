@@ -28,9 +28,15 @@ def copies(x, count):
     return np.stack([x] * count)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("local", LOCAL)
+@pytest.mark.parametrize(
+    ("local", "layout"),
+    [
+        ("sgd", "vmap"),
+        ("scale", "shard_map"),
+        ("momentum", "folded_2"),
+        ("scale", "pmap"),
+    ],
+)
 def test_a_layer_that_workers_train_alone_is_averaged(local, layout):
     parts = {"body": dj.local_sgd(0.1, period=2), "head": LOCAL[local]}
     parts["base"] = optax.set_to_zero()
@@ -44,8 +50,10 @@ def test_a_layer_that_workers_train_alone_is_averaged(local, layout):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32", "complex64"])
-@pytest.mark.parametrize(("count", "devices"), [(3, 3), (7, 7), (41, 1), (21, 3)])
+@pytest.mark.parametrize(
+    ("count", "devices", "dtype"),
+    [(3, 3, "bfloat16"), (7, 7, "complex64"), (41, 1, "float32"), (21, 3, "float16")],
+)
 def test_equal_leaves_keep_their_bits(count, devices, dtype):
     workers = dj.Workers(count, devices=jax.devices()[:devices])
     special = np.array([np.nan, -0.0, np.inf], dtype)

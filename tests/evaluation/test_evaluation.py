@@ -18,7 +18,6 @@ from tests.support.layouts import LAYOUTS, batched, named
 from tests.support.registry import ALGORITHMS
 
 N, STEPS = 8, 7
-COMMON = {name: a for name, a in ALGORITHMS.items() if not a.variant}
 TARGETS = np.random.default_rng(0).normal(size=(N, 4)).astype(np.float32)
 BLOCK = dj.compression.random_block(2)
 PUSH = nx.DiGraph([*((i, (i + 1) % N) for i in range(N)), (0, 2), (3, 6)])
@@ -46,12 +45,22 @@ def train(tx, params, layout, shape=N, head="head"):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("wrapper", ["masked", "partition"])
-@pytest.mark.parametrize("name", COMMON)
+@pytest.mark.parametrize(
+    ("name", "wrapper"),
+    [
+        ("detag_default", "masked"),
+        ("detagm", "partition"),
+        ("def_a_block", "masked"),
+        ("apam", "partition"),
+        ("mll_sgd", "masked"),
+        ("send_less", "partition"),
+        ("sgp", "partition"),
+        ("powersgd", "masked"),
+    ],
+)
 def test_frozen_leaves_are_kept_and_change_nothing(name, wrapper):
     """A head trains equally with and without a frozen backbone."""
-    algorithm = COMMON[name]
+    algorithm = ALGORITHMS[name]
     tx = algorithm.make(0.1)
     trained = {"backbone": False, "head": True}
     if wrapper == "masked":
@@ -83,9 +92,10 @@ def test_frozen_leaves_are_kept_and_change_nothing(name, wrapper):
     assert np.abs(found["head"]).max() > 0 or np.abs(expected["head"]).max() == 0
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("layout", ["vmap", "shard_map"])
-@pytest.mark.parametrize("detach", [0.0, 0.3])
+@pytest.mark.parametrize(
+    ("detach", "layout"),
+    [pytest.param(0.0, "vmap", marks=pytest.mark.slow), (0.3, "shard_map")],
+)
 def test_models_computed_from_the_parameters(detach, layout):
     """The residual is added to the trained leaves only."""
     feedback = dj.error_feedback(BLOCK, detach=detach, evaluate="averaged")
@@ -116,9 +126,15 @@ GROUPS = {
 
 
 @pytest.mark.slow
-@pytest.mark.sample(4)
-@pytest.mark.parametrize("layout", ["vmap", "folded_2", "shard_map"])
-@pytest.mark.parametrize("name", GROUPS)
+@pytest.mark.parametrize(
+    ("name", "layout"),
+    [
+        ("one hidden model", "shard_map"),
+        ("two weights", "vmap"),
+        ("a weight and the parameters", "folded_2"),
+        ("two hidden models", "vmap"),
+    ],
+)
 def test_groups_of_leaves_have_their_own_models(name, layout):
     """Compressed large leaves and plain small leaves train as if alone."""
     large, small = GROUPS[name]
@@ -188,23 +204,26 @@ def test_two_models_of_one_leaf_are_refused():
         LAYOUTS["vmap"](run)(TARGETS)
 
 
-def hides_a_model(algorithm):
-    state = jax.eval_shape(algorithm.make(0.1).init, [jnp.zeros(3)] * 2)
+@pytest.mark.parametrize(
+    "name", ["def_a_block", "def_averaged", "sgd_ia", "sgp", "apam", "send_less"]
+)
+def test_hidden_models_are_known(name):
+    state = jax.eval_shape(ALGORITHMS[name].make(0.1).init, [jnp.zeros(3)] * 2)
     nodes = jax.tree.leaves(state, is_leaf=lambda x: hasattr(x, "evaluation_params"))
-    return any(hasattr(node, "evaluation_params") for node in nodes)
-
-
-HIDING = [n for n, a in ALGORITHMS.items() if a.shape == N and hides_a_model(a)]
-
-
-def test_hidden_models_are_known():
-    assert {"def_a_block", "def_averaged", "sgd_ia", "sgp", "apam"} <= set(HIDING)
+    assert any(hasattr(node, "evaluation_params") for node in nodes)
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("partly", [False, True])
-@pytest.mark.parametrize("name", HIDING)
+@pytest.mark.parametrize(
+    ("name", "partly"),
+    [
+        ("def_a_block", True),
+        ("def_averaged", False),
+        ("apam", True),
+        ("send_less", False),
+        ("sgp", True),
+    ],
+)
 def test_nnx_optimizers_hide_the_same_model(name, partly, standard_promotion):
     """nnx wraps the state's leaves in other variables than the model's.
 
@@ -410,7 +429,6 @@ def test_orders_are_found_in_an_nnx_optimizer():
     np.testing.assert_array_equal(dj.next_examples(optimizer.opt_state, 2), [0, 1])
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("swapped", ["algorithm", "chain"])
 def test_swapped_arguments_are_refused(swapped):
     """Checkpoints take params first, so it is easy to swap them."""
@@ -423,7 +441,6 @@ def test_swapped_arguments_are_refused(swapped):
         )
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("given", ["whole model", "state of nnx"])
 def test_other_trees_than_the_optimizers_are_refused(given):
     """The state of DEF-SGD holds the model, and nothing else tells where."""

@@ -64,10 +64,17 @@ def test_convolutions(name):
         ]
 
 
-@pytest.mark.parametrize("padding", ["VALID", "SAME"])
-@pytest.mark.parametrize("width", [6, 7])
-@pytest.mark.parametrize("window", [2, 3])
-@pytest.mark.parametrize("is_max", [True, False])
+@pytest.mark.parametrize(
+    ("padding", "width", "window", "is_max"),
+    [
+        ("VALID", 6, 2, True),
+        ("SAME", 6, 2, True),
+        ("VALID", 7, 2, True),
+        ("SAME", 7, 2, True),
+        ("SAME", 6, 3, True),
+        ("VALID", 6, 2, False),
+    ],
+)
 def test_pooling(padding, width, window, is_max):
     def pool(x):
         reduction = (-np.inf, lax.max) if is_max else (np.inf, lax.min)

@@ -64,8 +64,16 @@ def test_a_counter_that_one_worker_does_not_advance_is_refused(name, num_devices
         run(workers_on(num_devices), keep_state_where_not_finite(tx), tx)
 
 
-@pytest.mark.parametrize("num_devices", LAYOUTS)
-@pytest.mark.parametrize("name", COUNTING)
+@pytest.mark.parametrize(
+    ("name", "num_devices"),
+    [
+        ("one_peer", 8),
+        ("local_sgd", 2),
+        ("random_block", 1),
+        ("detag", 2),
+        ("hidden in a chain", 1),
+    ],
+)
 def test_a_counter_that_all_workers_do_not_advance_is_accepted(name, num_devices):
     tx = COUNTING[name]
     step = keep_state_where_not_finite(tx, agree=True)

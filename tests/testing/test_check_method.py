@@ -183,7 +183,6 @@ def test_the_replacement_of_ppermute_passes():
     dj.testing.check_method(*method, bytes_sent=40)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("sizes", "counts"),
     [

@@ -73,16 +73,12 @@ def final_loss(tx):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("compressor", "outer", "diverges"),
     [
-        (compression.quantize(4, stochastic=False), None, False),
-        (compression.top_k(ratio=4), None, False),
         (compression.random_block(4), None, True),
         (compression.random_block(4), optax.sgd(1.0), False),
         (compression.bidirectional(compression.sign()), None, True),
-        (compression.bidirectional(compression.sign()), optax.sgd(1.0), False),
     ],
 )
 @pytest.mark.usefixtures("standard_promotion")

@@ -9,9 +9,6 @@ from hypothesis import strategies as st
 import decentral_jax as dj
 from tests.support.topologies import assert_doubly_stochastic, assert_exact_factors
 
-# The default run has all cases, because they compile next to nothing.
-pytestmark = pytest.mark.quick
-
 T = dj.topology
 SLOW = [HealthCheck.too_slow]  # a loaded machine is not a failure
 

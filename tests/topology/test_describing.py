@@ -8,9 +8,6 @@ import pytest
 import decentral_jax as dj
 from decentral_jax.topology import Topology
 
-# The default run has all cases, because they compile next to nothing.
-pytestmark = pytest.mark.quick
-
 T = dj.topology
 
 

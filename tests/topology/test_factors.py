@@ -6,9 +6,6 @@ import pytest
 import decentral_jax as dj
 from tests.support.topologies import STATIC, assert_exact_factors
 
-# The default run has all cases, because they compile next to nothing.
-pytestmark = pytest.mark.quick
-
 T = dj.topology
 
 

@@ -9,9 +9,6 @@ import pytest
 import decentral_jax as dj
 from tests.support.topologies import STATIC, assert_doubly_stochastic
 
-# The default run has all cases, because they compile next to nothing.
-pytestmark = pytest.mark.quick
-
 T = dj.topology
 
 

@@ -10,9 +10,6 @@ import decentral_jax as dj
 from decentral_jax.topology import Topology
 from tests.support.topologies import assert_doubly_stochastic, product
 
-# The default run has all cases, because they compile next to nothing.
-pytestmark = pytest.mark.quick
-
 T = dj.topology
 
 

@@ -9,9 +9,6 @@ import pytest
 
 import decentral_jax as dj
 
-# The default run has all cases, because they compile next to nothing.
-pytestmark = pytest.mark.quick
-
 T = dj.topology
 
 RATIO = {

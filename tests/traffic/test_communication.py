@@ -53,7 +53,6 @@ def test_averages_are_all_reduces():
     assert ALL_REDUCE == 70
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("rounds", [1, 5])
 def test_accelerated_mix_counts_its_loop(rounds):
     result = cost(lambda x: dj.accelerated_mix(x, RING, rounds), X)
@@ -97,7 +96,6 @@ def test_buckets_by_dtype():
     assert result.collectives == ppermutes(4, 2 * (2 * BYTES + 6))
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("num_devices", [8, 4, 1])
 def test_the_cost_does_not_depend_on_the_layout(num_devices):
     """The cost is as if each worker had its own device. Nothing runs."""
@@ -138,7 +136,6 @@ def test_an_all_reduce_of_pairs():
     assert result.bytes_sent == BYTES
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("layout", ["shard_map", "pmap"])
 def test_maps_written_by_the_user(layout):
     step = LAYOUTS[layout](lambda x: dj.average(dj.mix(x, RING)))
@@ -346,7 +343,6 @@ UNLISTED = {"ragged_all_to_all": _ragged} | {
 }
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("name", UNLISTED)
 def test_unlisted_collectives_are_named(name):
     """Collectives of unknown cost make the result inexact, and it names them."""
@@ -371,7 +367,6 @@ def test_programs_that_send_nothing_are_exact():
     assert (cost.is_exact, cost.count, cost.unlisted) == (True, 0, ())
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("dtype", [np.int64, np.uint64, np.float64])
 def test_wide_arguments_raise_no_warning(dtype):
     """As in an ordinary call, 64-bit arguments raise no warning."""
@@ -391,7 +386,6 @@ def test_wide_arguments_raise_no_warning(dtype):
         assert cost.bytes_sent == 2 * 4 * np.size(arg) * 3 / 4
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("fn", "static", "sent"),
     [

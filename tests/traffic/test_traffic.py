@@ -110,7 +110,6 @@ PER_STEP["diloco_fragments"] = (0, ALL / 2, 0, 0, ALL / 2)
 PER_STEP["diloco_streaming"] = (0, ALL / 2, 0, 0, 0, ALL / 2, 0)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_one_period_of_every_algorithm(name):
     algorithm = ALGORITHMS[name]

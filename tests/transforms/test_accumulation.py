@@ -15,7 +15,6 @@ from tests.support.registry import ALGORITHMS
 
 K, STEPS, RATE = 3, 4, 0.1
 RNG = np.random.default_rng(0)
-COMMON = {name: a for name, a in ALGORITHMS.items() if not a.variant}
 
 
 def start(shape):
@@ -57,10 +56,11 @@ def axis_of(algorithm):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("name", [n for n, a in COMMON.items() if a.shape == 8])
-def test_every_algorithm_takes_the_steps_of_the_mean_gradients(name):
-    algorithm = COMMON[name]
+@pytest.mark.parametrize(
+    "name", ["detag_default", "detagm", "def_a_block", "apam", "send_less", "diloco"]
+)
+def test_an_algorithm_takes_the_steps_of_the_mean_gradients(name):
+    algorithm = ALGORITHMS[name]
     tx = algorithm.make(RATE)
     run = LAYOUTS["vmap"]
     x, noise = start(algorithm.shape)
@@ -76,9 +76,15 @@ def test_every_algorithm_takes_the_steps_of_the_mean_gradients(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(7)
-@pytest.mark.parametrize("layout", ["shard_map", "folded_2", "one_device"])
-@pytest.mark.parametrize("name", ["d_psgd_one_peer", "detag", "def_a_block", "hl_sgd"])
+@pytest.mark.parametrize(
+    ("name", "layout"),
+    [
+        ("d_psgd_one_peer", "one_device"),
+        ("detag", "folded_2"),
+        ("def_a_block", "shard_map"),
+        ("hl_sgd", "shard_map"),
+    ],
+)
 def test_layouts_agree(name, layout):
     algorithm = ALGORITHMS[name]
     axis_name = axis_of(algorithm)
@@ -232,7 +238,6 @@ def test_an_order_inside_is_refused():
         tx.init(jnp.zeros(2))
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("steps", [0, 1.5, None])
 def test_steps_must_be_a_positive_integer(steps):
     with pytest.raises((TypeError, ValueError), match="steps"):

@@ -97,8 +97,16 @@ def residual_after_one_step(exchange, changes):
     return jax.jit(jax.vmap(step, axis_name="workers"))(changes)["residual"]
 
 
-@pytest.mark.parametrize("dtype", ["float32", "float16"])
-@pytest.mark.parametrize("name", HOLD_BACK)
+@pytest.mark.parametrize(
+    ("name", "dtype"),
+    [
+        ("implied by the parameters", "float16"),
+        ("stored", "float16"),
+        ("averaged", "float32"),
+        ("period", "float32"),
+        ("error reset", "float16"),
+    ],
+)
 def test_the_residual_is_measured_in_every_kind_of_state(name, dtype):
     found = residual_after_one_step(HOLD_BACK[name], np.array([3, 4], dtype))
     close(found, 1 if name == "period" else 3 / 5)

@@ -94,12 +94,11 @@ def expected(trace, optimizer, **options):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "trace"),
     [("amsgrad", trace) for trace in TRACES]
     + [
-        pytest.param(name, "delayed, 3 workers", marks=pytest.mark.quick)
+        pytest.param(name, "delayed, 3 workers", marks=pytest.mark.slow)
         for name in OPTIMIZERS
         if name != "amsgrad"
     ],

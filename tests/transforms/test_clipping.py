@@ -35,8 +35,15 @@ def split(tx, specs):
     return jax.jit(mapped)(GRADS[: len(specs)])
 
 
-@pytest.mark.parametrize("max_norm", [0.5, 100.0])
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize(
+    ("name", "max_norm"),
+    [
+        pytest.param("all_reduce_sgd", 100.0, marks=pytest.mark.slow),
+        ("detag", 0.5),
+        pytest.param("detag, local steps", 0.5, marks=pytest.mark.slow),
+        pytest.param("asynchronous", 0.5, marks=pytest.mark.slow),
+    ],
+)
 def test_a_split_model_is_clipped_as_optax_clips_the_whole(name, max_norm, warnings):
     def make(clip):
         return ALGORITHMS[name](optax.chain(clip(max_norm), optax.sgd(1.0)))

@@ -28,6 +28,7 @@ def path_of(tx, n, steps):
     return jax.jit(jax.vmap(run, axis_name="workers"))(targets - targets.mean())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "rounds"),
     [
@@ -79,6 +80,7 @@ def test_the_default_form_converges_at_nearly_the_limit_of_one_worker(topology):
 TORUS = dj.topology.torus(4, 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "rounds", "limit"),
     [(TORUS, None, 1.5), (TORUS, 1, 0.22), (TORUS.lazy(0.75), 1, 2), (RING(8), 1, 2)],
@@ -143,6 +145,7 @@ def test_the_default_checks_the_topology():
         dj.detag(0.1, dj.topology.exponential(8))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rounds", "curvature", "is_stable"),
     [(4, -0.09, True), (4, -0.11, False), (8, -0.21, True), (8, -0.24, False)],
@@ -199,8 +202,16 @@ def weighted_run(tx, steps):
 
 
 @pytest.mark.usefixtures("standard_promotion")
-@pytest.mark.parametrize("optimizer", [optax.sgd, optax.adam])
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize(
+    ("form", "optimizer"),
+    [
+        ("default", optax.sgd),
+        ("default", optax.adam),
+        ("every_step", optax.sgd),
+        ("phase_end", optax.adam),
+        ("local_steps", optax.adam),
+    ],
+)
 def test_it_finds_the_optimum_of_all_tokens(form, optimizer):
     rate = optax.linear_schedule(0.05, 0.002, 600)
     x, _, optimum = weighted_run(
@@ -209,6 +220,7 @@ def test_it_finds_the_optimum_of_all_tokens(form, optimizer):
     np.testing.assert_allclose(x, optimum, atol=0.03)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_a_batch_of_padding_is_no_failure_for_a_guard(form):
     optimizer = optax.apply_if_finite(optax.sgd(0.05), 3)

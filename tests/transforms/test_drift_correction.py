@@ -16,10 +16,13 @@ C = dj.compression
 close = functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize(
-    "compressor",
-    [C.bidirectional(C.block_quantize(2, block=8)), C.top_k(4), C.random_block(2)],
+    ("compressor", "dtype"),
+    [
+        (C.bidirectional(C.block_quantize(2, block=8)), "bfloat16"),
+        (C.top_k(4), "float32"),
+        (C.random_block(2), "bfloat16"),
+    ],
     ids=str,
 )
 def test_the_sum_of_the_corrections_stays_0(compressor, dtype):

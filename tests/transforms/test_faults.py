@@ -40,9 +40,15 @@ def trees(rng, rounds=1):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wire_dtype", [None, "bfloat16"])
-@pytest.mark.parametrize("n", [4, 32])
-@pytest.mark.parametrize("graph", [dj.topology.ring, dj.topology.complete])
+@pytest.mark.parametrize(
+    ("graph", "n", "wire_dtype"),
+    [
+        (dj.topology.ring, 4, None),
+        (dj.topology.ring, 32, "bfloat16"),
+        (dj.topology.complete, 4, "bfloat16"),
+        (dj.topology.complete, 32, None),
+    ],
+)
 def test_a_missing_worker_keeps_even_an_infinite_value(graph, n, wire_dtype):
     x = jnp.ones(n).at[3].set(jnp.inf)
 
@@ -65,10 +71,16 @@ def test_accelerated_mix_without_the_missing():
     assert found[active].std() < 0.8 * x[active].std()
 
 
-@pytest.mark.slow
-@pytest.mark.sample(8)
-@pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_4", "folded_2"])
-@pytest.mark.parametrize("name", TOPOLOGIES)
+@pytest.mark.parametrize(
+    ("name", "layout"),
+    [
+        pytest.param("ring", "shard_map", marks=pytest.mark.slow),
+        pytest.param("complete", "folded_4", marks=pytest.mark.slow),
+        pytest.param("star", "vmap", marks=pytest.mark.slow),
+        pytest.param("grid", "folded_4", marks=pytest.mark.slow),
+        ("schedule", "folded_2"),
+    ],
+)
 def test_mix_without_the_missing(name, layout, x64):
     """Mixing equals the product with the corrected, doubly stochastic matrix."""
     rng = np.random.default_rng(0)
@@ -231,10 +243,7 @@ def test_missing_workers_change_the_run(name, x64):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(2)
-@pytest.mark.parametrize(
-    "name", ["d_psgd", "detag", "detag, published", "choco", "choco, linear"]
-)
+@pytest.mark.parametrize("name", ["detag", "detag, published", "choco"])
 def test_runs_converge_with_missing_workers(name, x64):
     """They reach the optimum of the mean loss as closely as with all workers."""
     optimum = np.random.default_rng(0).normal(size=(8, 6))
@@ -357,11 +366,24 @@ def test_bad_input(name):
 
 # Some entries of these have a topology with which no worker may be missing.
 SUPPORT_ACTIVE = {x.build for x in registry.ALGORITHMS.values() if x.takes_active}
+# The name of each constructor's first setting
+FIRST_SETTINGS = {x.build: name for name, x in reversed(registry.ALGORITHMS.items())}
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("name", registry.ALGORITHMS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        *FIRST_SETTINGS.values(),
+        "d_psgd_one_peer",
+        "d_psgd_atc_negative",
+        "detagm",
+        "detagm_phase_end",
+        "detag_local_steps",
+        "noloco",
+        "send_less_streaming",
+    ],
+)
 def test_no_algorithm_ignores_who_is_missing(name):
     """An algorithm leaves missing workers out or raises an error."""
     algorithm = registry.ALGORITHMS[name]

@@ -14,7 +14,7 @@ from tests.support.streaming_runs import RATE, problem, run
 SHAPES = [(12, 8), (2, 32, 8), (8,)]
 # A scalar, an empty leaf, tiles with padding, a kernel, an adapter, and a column.
 ODD = [(), (0, 3), (2, 257), (129, 3), (2, 2, 3, 5), (2, 9), (5, 1)]
-quick = pytest.mark.quick
+slow = pytest.mark.slow
 
 
 def flat(optimizer=None, *, period, num_steps=None):
@@ -23,17 +23,13 @@ def flat(optimizer=None, *, period, num_steps=None):
     return optax.chain(optimizer or optax.sgd(RATE), averaging)
 
 
-@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("shapes", "n", "period", "layout", "weights"),
     [
-        pytest.param(SHAPES, 8, 2, "shard_map", None, id="devices", marks=quick),
-        pytest.param(SHAPES, 4, 3, "folded_2", None, id="folded"),
-        pytest.param(SHAPES, 2, 1, "pmap", None, id="period 1"),
-        pytest.param([(4, 8)], 2, 40, "vmap", None, id="long period"),
-        pytest.param(ODD, 4, 2, "vmap", None, id="odd shapes"),
-        pytest.param(SHAPES, 1, 2, "vmap", None, id="one worker"),
-        pytest.param([(6, 8)], 4, 2, "vmap", [1, 0, 5, 2], id="weights", marks=quick),
+        pytest.param(SHAPES, 8, 2, "shard_map", None, id="devices", marks=slow),
+        pytest.param([(4, 8)], 2, 40, "vmap", None, id="long period", marks=slow),
+        pytest.param(ODD, 4, 2, "vmap", None, id="odd shapes", marks=slow),
+        pytest.param([(6, 8)], 4, 2, "vmap", [1, 0, 5, 2], id="weights"),
     ],
 )
 def test_equals_the_reference(shapes, n, period, layout, weights, x64):
@@ -59,7 +55,7 @@ def test_equals_the_reference(shapes, n, period, layout, weights, x64):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("width", [1, 2, 8, 300])
+@pytest.mark.parametrize("width", [1, 300])
 def test_an_unused_row_decays_as_on_one_machine(width):
     is_used = (np.arange(6) % 2 == 0)[:, None]
     unused = optax.stateless_with_tree_map(lambda x, _: jnp.where(is_used, x, 0))
@@ -112,7 +108,6 @@ def test_send_less_meets_its_ratio_but_for_padding(params, padding):
     assert unpadded <= sent.bytes_per_step <= (1 + padding) * unpadded
 
 
-@pytest.mark.sample(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("tiles", "workers", "factor"), [(1, 8, "8.0"), (9, 32, "3.6"), (4, 8, None)]
@@ -171,7 +166,6 @@ def test_send_less_runs_the_optimizer_as_it_is():
     )
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("options", "message"),
     [

@@ -29,7 +29,7 @@ EVEN = [(8, 8), (3, 8, 8), (4, 8), (8,), (8, 8)]
 # A scalar, an empty leaf, padding, kernels in both layouts, adapters, and a column.
 ODD = [(), (0, 3), (7, 37), (2, 2, 3, 5), (5, 3, 2, 2), (2, 32, 2), (5, 1)]
 send_less = functools.partial(dj.send_less, outer="flat", streaming=True)
-quick = pytest.mark.quick
+slow = pytest.mark.slow
 
 
 def flat(period, fragments, num_steps=None, optimizer=None):
@@ -49,13 +49,23 @@ def expected(start, targets, *settings):
 @pytest.mark.parametrize(
     ("shapes", "n", "turns", "layout", "weights", "is_early"),
     [
+        pytest.param(EVEN, 2, (3, 3), "vmap", [1, 3], True, id="large"),
         pytest.param(
-            SHAPES, 8, (3, 3), "shard_map", None, False, id="small", marks=quick
+            [(8, 8)] * 17, 2, (1, 1), "pmap", None, True, id="empty panel", marks=slow
         ),
-        pytest.param(EVEN, 2, (3, 3), "vmap", [1, 3], True, id="large", marks=quick),
-        pytest.param([(8, 8)] * 17, 2, (1, 1), "pmap", None, True, id="empty panel"),
-        pytest.param(ODD, 4, (4, 2), "folded_2", None, True, id="odd shapes"),
-        pytest.param(SHAPES, 4, (2, 2), "vmap", [1, 0, 5, 2], False, id="weights"),
+        pytest.param(
+            ODD, 4, (4, 2), "folded_2", None, True, id="odd shapes", marks=slow
+        ),
+        pytest.param(
+            SHAPES,
+            4,
+            (2, 2),
+            "shard_map",
+            [1, 0, 5, 2],
+            False,
+            id="weights",
+            marks=slow,
+        ),
     ],
 )
 def test_equals_the_reference(shapes, n, turns, layout, weights, is_early, x64):
@@ -73,7 +83,6 @@ def test_equals_the_reference(shapes, n, turns, layout, weights, is_early, x64):
     np.testing.assert_allclose(found.agreement, agreement, atol=1e-9)
 
 
-@quick
 @pytest.mark.parametrize(
     ("shape", "matrices"),
     [

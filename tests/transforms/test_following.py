@@ -24,7 +24,6 @@ pytestmark = pytest.mark.usefixtures("standard_promotion")
 MASTER = with_master_weights(optax.sgd(0.01))
 ALGORITHMS = {
     "send_less": lambda tx: dj.send_less(tx, ratio=30, num_steps=100),
-    "streaming": lambda tx: dj.send_less(tx, ratio=30, num_steps=100, streaming=True),
     "local_sgd": lambda tx: dj.local_sgd(tx, period=2),
     "d_psgd": lambda tx: dj.d_psgd(tx, dj.topology.ring(4)),
 }
@@ -47,9 +46,24 @@ def test_master_weights_follow_a_move_and_keep_their_further_digits():
     np.testing.assert_allclose(master, [2.9975, 0.9975], rtol=1e-6)
 
 
+# The usual optimizer, and those whose steps depend on earlier parameters
+FOLLOWED = [
+    "adamw",
+    "lbfgs",
+    "scale_by_distance_over_gradients",
+    "contrib.cocob",
+    "contrib.dog",
+    "contrib.dowg",
+    "contrib.madgrad",
+    "contrib.mechanize",
+    "contrib.prodigy",
+    "contrib.sam",
+    "contrib.schedule_free_adamw",
+]
+
+
 @pytest.mark.slow
-@pytest.mark.sample(25)
-@pytest.mark.parametrize("name", [x for x in OPTIMIZERS if "lookahead" not in x])
+@pytest.mark.parametrize("name", FOLLOWED)
 def test_a_state_from_other_parameters_acts_like_a_new_one(name):
     """So a job can join late. Without a move, the wrapper changes nothing."""
     bare = OPTIMIZERS[name]()
@@ -109,6 +123,7 @@ WRAPPERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WRAPPERS)
 def test_master_weights_are_found_inside_a_wrapper(name):
     # Its other copy of the parameters must stay where it is.
@@ -177,7 +192,6 @@ UNDOES = {
 }
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("name", UNDOES)
 def test_a_trial_finds_steps_that_undo_exchanges(name):
     optimizer, undoes = UNDOES[name]
@@ -187,6 +201,7 @@ def test_a_trial_finds_steps_that_undo_exchanges(name):
         dj.testing.check_optimizer(optimizer, params)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_no_optimizer_of_optax_is_taken_for_master_weights(name):
     bare, params = (

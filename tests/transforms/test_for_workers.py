@@ -125,7 +125,6 @@ PENALTIES = {
 }
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("name", PENALTIES)
 def test_another_penalty_is_refused_and_the_remedy_works(name):
     penalty, sgd = optax.stateless(PENALTIES[name]), optax.sgd(0.1)
@@ -153,6 +152,7 @@ AROUND = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", AROUND)
 def test_some_wrappers_must_stand_outside(name):
     extra_args = {"grad_fn": lambda x, _: jnp.tanh(x)} if name == "sam" else {}

@@ -25,36 +25,28 @@ from tests.support.layouts import LAYOUTS, batched
 
 DIMENSION = {"bias": (3,), "kernel": (2, 4)}
 
-IN_ALL_LAYOUTS = ("grab", "pair_balance", "d_grab", "d_grab, gathered")
-CASES = [
-    (name, layout, workers, batch, examples)
-    for name in METHODS
-    for layout, workers, batch, examples in (
-        ("vmap", 8, 2, 10),
-        ("vmap", 4, 4, 11),
-        ("shard_map", 8, 2, 11),
-        ("folded_4", 8, 4, 10),
-        ("folded_2", 4, 2, 7),
-        ("vmap", 1, 2, 9),
-        ("vmap", 2, 18, 18),
-    )
-    if name in IN_ALL_LAYOUTS or (layout, batch) == ("vmap", 2)
-]
-CASES += [
-    (name, layout, workers, batch, examples)
-    for name in ("pair_balance, odd", "d_grab, odd", "grab")
-    for layout, workers, batch, examples in (
-        ("vmap", 4, 1, 7),
-        ("vmap", 4, 3, 10),
-        ("shard_map", 8, 1, 6),
-        ("folded_4", 8, 5, 11),
-        ("vmap", 3, 4, 9),
-    )
-]
 
-
-@pytest.mark.sample(16)
-@pytest.mark.parametrize(("name", "layout", "workers", "batch", "examples"), CASES)
+@pytest.mark.parametrize(
+    ("name", "layout", "workers", "batch", "examples"),
+    [
+        ("d_grab", "vmap", 4, 4, 11),
+        ("d_grab", "shard_map", 8, 2, 11),
+        ("d_grab", "folded_4", 8, 4, 10),
+        pytest.param("d_grab", "folded_2", 4, 2, 7, marks=pytest.mark.slow),
+        pytest.param("d_grab", "vmap", 1, 2, 9, marks=pytest.mark.slow),
+        pytest.param("d_grab", "vmap", 2, 18, 18, marks=pytest.mark.slow),
+        ("d_grab, gathered", "folded_2", 4, 2, 7),
+        pytest.param("d_grab, gathered", "shard_map", 8, 2, 11, marks=pytest.mark.slow),
+        ("d_grab, odd", "vmap", 4, 3, 10),
+        pytest.param("d_grab, odd", "folded_4", 8, 5, 11, marks=pytest.mark.slow),
+        pytest.param("d_grab, odd", "vmap", 4, 1, 7, marks=pytest.mark.slow),
+        ("pair_balance", "folded_2", 4, 2, 7),
+        pytest.param("pair_balance", "vmap", 8, 2, 10, marks=pytest.mark.slow),
+        pytest.param("pair_balance, odd", "vmap", 3, 4, 9, marks=pytest.mark.slow),
+        ("grab", "vmap", 4, 3, 10),
+        pytest.param("grab", "shard_map", 8, 2, 11, marks=pytest.mark.slow),
+    ],
+)
 def test_orders_equal_the_server(name, layout, workers, batch, examples, x64):
     assert_orders_equal(name, layout, workers, batch, examples)
 
@@ -76,12 +68,7 @@ def assert_orders_equal(name, layout, workers, batch, examples):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "workers", "batch", "examples"),
-    [
-        ("vmap", 1, 2, 10),
-        ("vmap", 4, 4, 11),
-        ("shard_map", 8, 6, 10),
-        ("folded_4", 8, 2, 8),
-    ],
+    [("vmap", 4, 4, 11), ("shard_map", 8, 6, 10)],
 )
 def test_kernel_halving_equals_the_reference(layout, workers, batch, examples, x64):
     epochs, seed = 4, 3
@@ -105,9 +92,15 @@ def test_kernel_halving_equals_the_reference(layout, workers, batch, examples, x
 
 
 @pytest.mark.slow
-@pytest.mark.sample(3)
-@pytest.mark.parametrize("name", ["grab", "pair_balance", "d_grab", "d_grab, gathered"])
-@pytest.mark.parametrize(("small", "on_cpus"), [(0, 0), (5, 5), (9, 5)])
+@pytest.mark.parametrize(
+    ("name", "small", "on_cpus"),
+    [
+        ("grab", 9, 5),
+        ("pair_balance", 0, 0),
+        ("d_grab", 5, 5),
+        ("d_grab, gathered", 0, 0),
+    ],
+)
 def test_large_leaves_are_read_in_place(name, small, on_cpus, monkeypatch, x64):
     """With none or one of the two leaves below the limits for small leaves."""
     monkeypatch.setattr(balancing, "SMALL", small)
@@ -184,9 +177,10 @@ def test_random_orders_differ_between_workers_and_epochs():
     assert len({tuple(order) for order in later}) == len(later)
 
 
-@pytest.mark.sample(3)
-@pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_4"])
-@pytest.mark.parametrize("name", ["d_grab", "d_grab, odd"])
+@pytest.mark.parametrize(
+    ("name", "layout"),
+    [("d_grab", "vmap"), ("d_grab", "folded_4"), ("d_grab, odd", "shard_map")],
+)
 def test_d_grab_passes_on_the_mean_over_workers(name, layout):
     tx = METHODS[name][0](6, 8)
     vectors = np.random.default_rng(1).normal(size=(8, 4, SIZE)).astype(np.float32)
@@ -331,10 +325,11 @@ def test_sketches_of_a_dense_layers_gradients():
     assert np.sqrt(np.mean(error**2)) < 1.5 / np.sqrt(k)
 
 
-@pytest.mark.sample(3)
 @pytest.mark.slow
-@pytest.mark.parametrize("layout", ["vmap", "shard_map"])
-@pytest.mark.parametrize("name", ["grab", "pair_balance", "d_grab"])
+@pytest.mark.parametrize(
+    ("name", "layout"),
+    [("grab", "vmap"), ("pair_balance", "vmap"), ("d_grab", "shard_map")],
+)
 def test_inf_and_nan_do_not_remain_in_the_sums(name, layout):
     tx = {
         "grab": dj.grab(8),

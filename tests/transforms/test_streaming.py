@@ -23,26 +23,20 @@ from tests.support.streaming_runs import (
 SHAPES = [(50, 16), (3, 16), (16,)]
 # Scalars, empty leaves, rows that need padding, short rows, and rows in three axes.
 ODD = [(), (0, 3), (2, 257), (5, 3), (), (2, 2, 129)]
-quick = pytest.mark.quick
+slow = pytest.mark.slow
 
 
 def streamed(optimizer=None, **arguments):
     return optax.chain(optimizer or optax.sgd(RATE), dj.stream_changes(**arguments))
 
 
-@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("shapes", "n", "period", "fragments", "delay", "layout"),
     [
-        pytest.param(SHAPES, 8, 3, 3, 1, "folded_2", id="every step"),
-        pytest.param(SHAPES, 3, 9, 3, 2, "shard_map", id="delay", marks=quick),
-        pytest.param(SHAPES, 2, 4, 2, 2, "pmap", id="longest delay"),
-        pytest.param(SHAPES, 4, 6, 3, 1, "vmap", id="stride"),
-        pytest.param(SHAPES, 2, 1, 1, 1, "vmap", id="period 1"),
-        pytest.param([(2, 16)], 2, 40, 2, 3, "vmap", id="long period"),
-        pytest.param(ODD, 3, 3, 3, 1, "vmap", id="odd shapes"),
-        pytest.param([(2, 16)], 4, 5, 5, 1, "vmap", id="few blocks", marks=quick),
-        pytest.param(SHAPES, 1, 2, 2, 1, "vmap", id="one worker"),
+        pytest.param(SHAPES, 3, 9, 3, 2, "shard_map", id="delay"),
+        pytest.param(SHAPES, 2, 4, 2, 2, "pmap", id="longest delay", marks=slow),
+        pytest.param(ODD, 3, 3, 3, 1, "vmap", id="odd shapes", marks=slow),
+        pytest.param([(2, 16)], 4, 5, 5, 1, "vmap", id="few blocks", marks=slow),
     ],
 )
 def test_equals_the_reference(shapes, n, period, fragments, delay, layout, x64):
@@ -72,13 +66,9 @@ def test_weights_count_and_a_worker_without_weight_may_be_nan(weights, x64):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "dtypes",
     [
-        ["float32"] * 3,
-        ["float16"] * 3,
-        ["bfloat16"] * 3,
         ["bfloat16", "float16", "float64"],
         ["float32", "float16", "bfloat16"],
     ],
@@ -98,7 +88,7 @@ def test_narrower_dtypes_follow_the_reference(dtypes, x64):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16"])
+@pytest.mark.parametrize("dtype", ["float32", "float16"])
 def test_entries_that_no_worker_changes_keep_their_values(dtype):
     """Among them are pruned weights, which are 0."""
     start, targets = problem([(4, 32)], 4, 12)

@@ -40,7 +40,6 @@ def simulated():
     return workers, tx, params, state
 
 
-@pytest.mark.quick
 def test_a_simulation_exports_the_masters_own_model():
     workers, _, params, state = simulated()
     own, handed_out = reference(TRACE)

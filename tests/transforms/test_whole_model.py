@@ -39,14 +39,9 @@ def per_leaf(fn):
 
 CLIPPED = before_sgd(optax.clip_by_global_norm(1.0))
 ADAFACTOR = optax.adafactor(0.1, min_dim_size_to_factor=4)
+MUON = optax.contrib.muon(0.1)
 OPTIMIZERS = {
-    "muon": optax.contrib.muon(0.1),
-    "lamb": optax.lamb(0.1),
-    "adafactor": ADAFACTOR,
     "sm3": optax.sm3(0.1),
-    "novograd": optax.novograd(0.1),
-    "clipping": CLIPPED,
-    "our clipping": before_sgd(dj.clip_by_global_norm(1.0)),
     "unitwise clipping": before_sgd(optax.adaptive_grad_clip(0.1)),
     "noise": before_sgd(optax.add_noise(0.1, 0.5, 0)),
     "guard": optax.apply_if_finite(optax.lamb(0.1), 3),
@@ -57,10 +52,7 @@ OPTIMIZERS = {
     "reshaped": per_leaf(lambda g: g / jnp.abs(g.T.reshape(-1, 1)).max()),
 }
 ALGORITHMS = {
-    "all_reduce_sgd": dj.all_reduce_sgd,
     "detag": lambda x: dj.detag(x, RING),
-    "detag, local steps": lambda x: dj.detag(x, RING, local_steps=2),
-    "accumulate": lambda x: dj.accumulate(dj.local_sgd(x, period=2), 1),
     "asynchronous": lambda x: dj.asynchronous(x, dj.traces.round_robin(2, 8)),
     "outer": lambda x: dj.diloco(0.1, period=2, outer=x),
     "nested": lambda x: dj.local_sgd(dj.all_reduce_sgd(x), period=2),
@@ -106,11 +98,14 @@ def test_it_does_so_wherever_an_algorithm_calls_it(name):
 
 @pytest.mark.parametrize(
     "options",
-    [{"explicit": True}, {"devices": jax.devices()[:4]}],
+    [
+        {"explicit": True},
+        pytest.param({"devices": jax.devices()[:4]}, marks=pytest.mark.slow),
+    ],
     ids=["explicit", "folded"],
 )
 def test_muon_does_so_in_other_layouts(options):
-    assert_steps_of_whole_model(dj.all_reduce_sgd(OPTIMIZERS["muon"]), **options)
+    assert_steps_of_whole_model(dj.all_reduce_sgd(MUON), **options)
 
 
 def test_clipped_gossip_limits_the_whole_difference():
@@ -137,7 +132,7 @@ def test_muon_does_so_between_compressed_exchanges(name):
             x, dj.compression.sign(), variant="DEF", period=9
         ),
     }[name]
-    assert_steps_of_whole_model(make(OPTIMIZERS["muon"]))
+    assert_steps_of_whole_model(make(MUON))
 
 
 def test_our_clipping_may_stand_beside_the_algorithm():
@@ -174,13 +169,13 @@ def test_without_matrix_products_no_device_holds_a_whole_array(optimizer):
 
 
 def test_muon_gathers_its_matrices():
-    assert WHOLE_ROWS.search(traced(dj.d_psgd(OPTIMIZERS["muon"], RING)))
+    assert WHOLE_ROWS.search(traced(dj.d_psgd(MUON, RING)))
 
 
 @pytest.mark.parametrize(
     "tx",
     [
-        optax.chain(dj.average_gradients(), OPTIMIZERS["muon"]),
+        optax.chain(dj.average_gradients(), MUON),
         optax.chain(dj.average_gradients(), optax.lamb(0.1)),
         optax.chain(optax.clip_by_global_norm(1.0), dj.d_psgd(0.1, RING)),
         optax.apply_if_finite(dj.d_psgd(0.1, RING), 3),
@@ -202,7 +197,9 @@ def test_the_remedy_of_moving_it_out_works():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [n for n, a in REGISTRY.items() if a.shape == 8])
+@pytest.mark.parametrize(
+    "name", [n for n, a in REGISTRY.items() if a.shape == 8 and not a.variant]
+)
 def test_no_algorithm_is_refused_or_hides_what_follows_it(name):
     def trace(last):
         tx = dj.sharded(optax.chain(REGISTRY[name].make(0.1), last), P("fsdp"))

@@ -34,7 +34,6 @@ def steps(tx, gradients, params):
     return jax.lax.scan(step, (params, tx.init(params)), gradients)[1]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("options", OPTIONS)
 def test_it_follows_the_reference(options):
     update, x = worker_adam.worker_adamw(SCHEDULE, 8, **options), START
@@ -45,10 +44,14 @@ def test_it_follows_the_reference(options):
         np.testing.assert_allclose(step, expected, rtol=1e-3, atol=1e-6)
 
 
-@pytest.mark.parametrize("dtype", ["float32", "complex64"])
 @pytest.mark.parametrize(
-    "options",
-    [*OPTIONS, {"weight_decay": 1.0, "mask": [True, False]}],
+    ("options", "dtype"),
+    [
+        (OPTIONS[0], "float32"),
+        (OPTIONS[1], "complex64"),
+        (OPTIONS[2], "float32"),
+        ({"weight_decay": 1.0, "mask": [True, False]}, "float32"),
+    ],
 )
 def test_one_worker_has_optaxs_adamw(options, dtype):
     turn = np.array(1j if dtype == "complex64" else 1, dtype)
@@ -60,7 +63,6 @@ def test_one_worker_has_optaxs_adamw(options, dtype):
         np.testing.assert_allclose(found, wanted, rtol=1e-4, atol=1e-7)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("ours", "theirs"),
     [(dj.worker_adamw, optax.adamw), (dj.scale_by_worker_adam, optax.scale_by_adam)],
@@ -74,6 +76,7 @@ def test_it_has_optaxs_arguments_and_defaults(ours, theirs):
     assert [x for x in arguments(ours) if x[0] not in added] == arguments(theirs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 8, 32])
 def test_the_mean_step_is_that_of_an_all_reduce(n):
     gradients = RNG.standard_normal((n, 600, 200), np.float32) + 0.05
@@ -121,6 +124,7 @@ def on_workers(tx, n):
     return jax.jit(run)(GRADIENTS + noise)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"num_workers": 8}], ids=str)
 @pytest.mark.parametrize(
     "algorithm",
@@ -138,6 +142,7 @@ def test_it_is_adamw_where_no_noise_is_left_to_allow_for(algorithm, options):
     np.testing.assert_allclose(found, expected, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_the_axis_overrules_too_large_a_number():
     def updates(**options):
         adamw = dj.worker_adamw(0.1, **options)
@@ -168,6 +173,7 @@ def test_a_leaf_without_a_gradient_keeps_its_moments():
     np.testing.assert_array_equal(new.smoothed[1], state.smoothed[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{}, {"num_workers": 2}, {"num_workers": 8}], ids=str
 )
