@@ -79,7 +79,9 @@ def test_a_state_has_the_common_model_between_steps_until_the_run_ends(kind, tmp
 
 @pytest.mark.slow
 def test_a_streaming_guest_renews_the_common_model_once_per_period(tmp_path):
-    guest, seen = Guest(tmp_path, num_steps=6, overlap=False, poll=0.02), []
+    # The flat rule would round these numbers.
+    options = {"outer": "adaptive", "overlap": False, "poll": 0.02}
+    guest, seen = Guest(tmp_path, num_steps=6, **options), []
     state = {"params": jnp.zeros((8, 32)), "opt_state": None, "step": 0}
     for step in range(1, 7):
         own = guest.before_step(state)["params"]
@@ -250,7 +252,6 @@ def like_maxtext(store, gradients, monkeypatch):
     return nnx.merge(graph, on_devices["state"]).model
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("job", [like_tunix, like_maxtext])
 def test_nnx_adapters_reset_optimizers_and_share_statistics(job, tmp_path, monkeypatch):
     job(tmp_path, [np.nan, 1.0, 1.0], monkeypatch)
