@@ -132,7 +132,6 @@ def reading_calls(source):
     return names
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     "source",
     [

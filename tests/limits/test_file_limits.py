@@ -31,7 +31,6 @@ READERS = {
 }
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("read", READERS.values(), ids=READERS)
 def test_huge_files_are_refused_unread(tmp_path, read):
     path = tmp_path / "0.jsonl"
@@ -45,7 +44,6 @@ def test_huge_files_are_refused_unread(tmp_path, read):
     path.unlink()
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("name", ["JSONLines", "record"])
 def test_deep_lines_are_refused_by_number(tmp_path, name):
     """Even a last one that might pass for the incomplete line of a crash."""
@@ -101,7 +99,6 @@ def test_the_longest_trace_that_is_saved_loads(tmp_path, monkeypatch):
     assert len(dj.traces.load(tmp_path / "trace")) == 1024
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("kind", [dj.metrics.JSONLines, dj.metrics.CSV])
 def test_a_full_file_of_metrics_still_continues(tmp_path, monkeypatch, kind):
     monkeypatch.setattr(_files, "MAX_FILE_BYTES", KIB)
@@ -117,7 +114,6 @@ def test_a_full_file_of_metrics_still_continues(tmp_path, monkeypatch, kind):
         assert KIB - 40 < (tmp_path / "a").stat().st_size <= KIB
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("kind", [dj.metrics.JSONLines, dj.metrics.CSV])
 def test_a_row_that_could_not_be_read_is_not_written(tmp_path, monkeypatch, kind):
     monkeypatch.setattr(_files, "MAX_ROW_BYTES", 128 * KIB + 32)

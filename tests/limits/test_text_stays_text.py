@@ -47,7 +47,6 @@ def test_names_of_metrics_are_not_formulas(tmp_path):
     assert row == ["1", *["-0.5"] * len(FORMULAS)]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("is_old", [False, True])
 def test_every_name_continues_in_its_own_column(tmp_path, is_old):
     """A stored header may have the names as they are, and stays so."""

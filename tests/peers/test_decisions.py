@@ -177,7 +177,6 @@ def test_changes_lead_only_forward_and_without_gaps():
     assert PLAIN.max_changes == 0
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("kind", [Kind.STEP, Kind.HANDOVER])
 def test_changes_of_what_it_does_not_hold_are_refused(kind, caplog):
     rig = Rig(layout=OUTER)

@@ -26,7 +26,6 @@ def test_a_trace_states_its_format(tmp_path):
         dj.traces.load(path)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     "before",
     [
@@ -57,7 +56,6 @@ def test_a_record_of_a_later_format_is_refused_and_stays(tmp_path, caplog):
     assert (tmp_path / "0.jsonl").read_text() == later
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("text", ["Not Found", '{"error": 404}', "<html></html>"])
 def test_another_file_of_one_line_is_not_an_empty_record(tmp_path, text):
     (tmp_path / "0.jsonl").write_text(text)
@@ -80,7 +78,6 @@ def test_entries_can_be_pickled_copied_and_written_as_json():
     assert json.loads(json.dumps(heard))[:3] == [0, {"1": 0}, 1.0]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("module", "more"), [("_traces", ""), ("_records", "(d")])
 def test_entries_in_pickles_of_the_releases_open(module, more):
     """Each release had the class in another module, and the second one more field."""

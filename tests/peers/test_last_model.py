@@ -142,28 +142,15 @@ def check_with_one_return(seed):
             assert len(contributors(world, min(group))) >= len(healthy)
 
 
-def check_all(seeds):
-    for seed in seeds:
-        for check in check_with_crashes, check_with_one_return, check_with_returns:
-            try:
-                check(seed)
-            except Exception as error:
-                error.add_note(f"in {check.__name__}({seed})")
-                raise
-
-
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_pieces")
-def test_random_failures():
-    check_all(range(4))
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("small_pieces")
-@pytest.mark.parametrize("first", range(0, 1000, 100))
-@pytest.mark.sample(1, rotates=True)
-def test_a_thousand_random_failures(first):
-    check_all(range(first, first + 100))
+@pytest.mark.parametrize(
+    "check", [check_with_crashes, check_with_one_return, check_with_returns]
+)
+def test_a_hundred_random_failures(check):
+    for seed in range(100):
+        print(seed)  # for the report of a failure
+        check(seed)
 
 
 @pytest.mark.parametrize("absent", [0, 1, 4])

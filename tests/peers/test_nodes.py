@@ -154,7 +154,6 @@ def test_peers_behind_home_routers_find_another_relay():
     assert [3] in net.live(15).used[2][before:]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("kinds", [("public", "public"), ("public", "home", "home")])
 def test_the_end_of_a_partner_is_noticed_at_once(kinds):
     net = internet(*kinds, trains=True).live(20)

@@ -129,7 +129,6 @@ def test_a_model_that_is_too_old_is_not_downloaded():
 # Losses.
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     "is_lost",
     [
@@ -156,7 +155,6 @@ def test_lost_acknowledgments_and_questions_are_repeated():
     assert always_averages(world.play(), 0)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("schedule", [complete(2), Pairs()], ids=["listed", "pairs"])
 def test_a_late_request_gets_the_model_of_its_step(schedule):
     """Its partner has averaged with this peer, and has gone on."""
@@ -182,7 +180,6 @@ def test_a_repeated_request_gets_no_second_answer():
     assert sum(len(x.data) for _, x in protocol.outbox) == MODEL_BYTES
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     "change",
     [
@@ -213,7 +210,6 @@ def test_a_neighbor_that_sends_nonsense_is_left_out(change, caplog):
 # Bytes and memory.
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("compresses", "models"), [(False, 2), (True, 3 / 4)])
 def test_equal_models_do_not_travel(compresses, models):
     world = World(complete(2), steps=3, compresses=compresses)
@@ -280,7 +276,6 @@ def test_peers_begin_when_all_neighbors_are_there_or_the_time_is_up():
     assert World(Pairs(), 2, begins={0: 0}).play().begun_at == {0: 60}
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("staleness", "seconds"), [(0, 10), (None, 0)])
 def test_a_peer_begins_if_a_neighbor_no_longer_waits(staleness, seconds):
     world = World(path(3, staleness), begins={0: 0, 1: 0}).play()

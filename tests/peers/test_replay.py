@@ -72,9 +72,9 @@ def replayed(trace, topology):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(2)
-@pytest.mark.parametrize("topology", [RING, PAIRS], ids=str)
-@pytest.mark.parametrize("staleness", [0, 2, None])
+@pytest.mark.parametrize(
+    ("staleness", "topology"), [(0, RING), (2, PAIRS), (None, RING)], ids=str
+)
 def test_a_replay_equals_the_run(staleness, topology, tmp_path):
     for seed in range(4):
         folder = tmp_path / str(seed)
@@ -208,7 +208,6 @@ def test_joining_peers_are_simulated_in_pairs():
         dj.peers.replay(optimizer(), None, dj.peers.simulate(RING, np.ones(N), 2))
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("staleness", "message", "fast", "slow"),
     [
@@ -382,7 +381,6 @@ def test_logs_that_name_their_peers_may_come_in_any_order():
         assert dj.peers.arrange(logs).steps.tolist() == [[0, 0], [1, 0]]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -419,9 +417,10 @@ RULES = {
 
 
 @pytest.mark.slow
-@pytest.mark.sample(5)
-@pytest.mark.parametrize("staleness", [0, None])
-@pytest.mark.parametrize("name", RULES)
+@pytest.mark.parametrize(
+    ("name", "staleness"),
+    [("radius", None), ("compressor", 0), ("outer", None), ("all", 0), ("all", None)],
+)
 def test_a_record_with_any_rule_replays(name, staleness, tmp_path):
     """One peer is killed and returns, and another one pauses until it is behind."""
     options, topology = RULES[name], RING.lazy(0.3)

@@ -222,7 +222,6 @@ def test_a_peer_without_others_dials_all_seeds_but_not_itself():
     assert rig.addresses() == seeds[1:]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("options", "expected"),
     [

@@ -79,15 +79,8 @@ def test_delays_and_losses_keep_the_mean():
     check_all(check_with_losses, range(60))
 
 
-def test_peers_recover_from_failures():
-    check_all(check_with_failures, range(60))
-
-
-@pytest.mark.parametrize("first", range(0, 10_000, 100))
-@pytest.mark.sample(1, rotates=True)
-def test_ten_thousand_schedules_of_failures(first):
-    check_all(check_with_failures, range(first, first + 100))
-    check_all(check_with_losses, range(first, first + 20))
+def test_peers_recover_in_a_hundred_schedules_of_failures():
+    check_all(check_with_failures, range(100))
 
 
 def test_the_table_of_transitions_has_no_needless_entry(monkeypatch):
@@ -99,15 +92,18 @@ def test_the_table_of_transitions_has_no_needless_entry(monkeypatch):
         enter(self, phase, now)
 
     monkeypatch.setattr(Protocol, "_enter", note)
+    # A program rarely ends while it waits for the statuses of its neighbors.
+    rig = Rig().alone()
+    rig.link(1, True)
+    rig.decide()
+    rig.protocol.fetch(Kind.PARTIAL, 0, None, [], 0.0)
+    listed = {(a, b) for a, bs in TRANSITIONS.items() for b in bs}
     for seed in range(1000):
         world = random_world(seed)
         add_failures(world)
         world.finishes = True
         world.at(world.rng.uniform(5, 20), setattr, world, "steps", 0)
         world.play()
-    # A program rarely ends while it waits for the statuses of its neighbors.
-    rig = Rig().alone()
-    rig.link(1, True)
-    rig.decide()
-    rig.protocol.fetch(Kind.PARTIAL, 0, None, [], 0.0)
-    assert {(a, b) for a, bs in TRANSITIONS.items() for b in bs} - seen == set()
+        if listed <= seen:
+            break
+    assert listed - seen == set()

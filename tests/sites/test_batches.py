@@ -64,7 +64,6 @@ def test_each_pass_is_a_permutation_whatever_the_batches(size):
     assert size < 64 or (passes[0] != passes[1]).mean() > 0.9
 
 
-@pytest.mark.quick
 def test_the_order_is_random_and_part_of_the_format():
     numbers = indices(0, 20_000, 10**12)
     assert len(set(numbers)) == 20_000
@@ -182,14 +181,15 @@ def test_a_newcomer_takes_the_batches_of_a_site_that_has_crashed(tmp_path, monke
 
 
 @pytest.mark.slow
-def test_a_damaged_claim_loses_no_example(tmp_path, caplog):
+def test_a_damaged_claim_loses_no_example(tmp_path, caplog, monkeypatch):
+    # The second site waits until the lease in the first one's claim has run out.
+    monkeypatch.setattr(_claims, "RENEWAL_SECONDS", 0.2)
     with Site(ZEROS, tmp_path) as site:
         first = next(site.batches(np.arange(6), 1, epochs=1))
         site.leave(site.sync(site.params + 1))
     claims = sorted(tmp_path.glob("claims/*"))
     claims[-1].write_bytes(b"damaged")
-    with pytest.MonkeyPatch.context() as patch, Site(ZEROS, tmp_path) as site:
-        patch.setattr(_claims, "RENEWAL_SECONDS", 0.2)
+    with Site(ZEROS, tmp_path) as site:
         batches, _, _ = read_all(site, np.arange(6), 1, epochs=1)
     assert {*first, *np.ravel(batches)} == set(range(6))
     assert f"claims/{claims[-1].name} of the run is damaged" in caplog.text
@@ -211,7 +211,6 @@ def test_sources_and_trees_give_the_same_batches(tmp_path):
         np.testing.assert_array_equal(batch["tokens"], tokens[[5, 2]])
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("data", "message"),
     [

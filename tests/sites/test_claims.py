@@ -28,6 +28,7 @@ def reads(world):
     return collections.Counter(x for own in world.read.values() for x in own)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_only_lost_steps_repeat_and_no_step_waits_although_answers_are_lost(
     seed, monkeypatch
@@ -50,8 +51,10 @@ def test_only_lost_steps_repeat_and_no_step_waits_although_answers_are_lost(
     assert max(world.without_batch) < 60 + 4 * 14
 
 
-@pytest.mark.parametrize("fragments", [2, 3])
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("seed", "fragments"), [(0, 2), (1, 3), (2, 2), (3, 3), (4, 2), (5, 3)]
+)
 def test_sites_that_miss_a_round_read_nothing_twice(seed, fragments):
     world = StreamingWorld(seed, 40, fragments=fragments, passes=Passes(150, 1, 1))
     world.renewal = _claims.RENEWAL_SECONDS
@@ -105,6 +108,7 @@ def test_a_site_whose_changes_never_count_swallows_no_data():
     assert len(set(slow) - others) < len(slow) / 2
 
 
+@pytest.mark.slow
 def test_a_site_says_who_holds_the_last_batches(caplog):
     world = StreamingWorld(steps=5, passes=Passes(20, 1, 1))
     world.add("a")
@@ -118,6 +122,7 @@ def periods(world):
     return statistics.median(max(x.steps for x in y.changes.values()) for y in log)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("passes", "longest"), [(None, 240), (None, 15), (900, 240)])
 def test_rounds_pause_by_the_steps_of_the_fastest_site(passes, longest, monkeypatch):
     """With data, the run's length follows from that, and not from its `num_steps`."""
@@ -131,6 +136,7 @@ def test_rounds_pause_by_the_steps_of_the_fastest_site(passes, longest, monkeypa
     assert set(contributors(world)[12:-6]) == {"as"}
 
 
+@pytest.mark.slow
 def test_rounds_pause_for_a_stall_only_if_all_sites_do(monkeypatch):
     def period(overlap=True):
         world = StreamingWorld(steps=200 if overlap else 30, overlap=overlap)
@@ -152,6 +158,7 @@ def test_rounds_pause_for_a_stall_only_if_all_sites_do(monkeypatch):
     assert period() < 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_hung_loop_loses_its_batches_when_others_need_them(seed):
     world = StreamingWorld(seed, steps=10, passes=Passes(30, 1, 1))
@@ -178,6 +185,7 @@ def test_an_example_that_gives_nan_is_skipped_and_not_counted():
     assert 1 <= world.last_division().skipped <= world.fragments
 
 
+@pytest.mark.slow
 def test_the_examples_of_a_site_that_keeps_diverging_are_read_again():
     world = StreamingWorld(steps=20, passes=Passes(100, 1, 1))
     world.add("a")

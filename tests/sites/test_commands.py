@@ -67,7 +67,6 @@ def test_a_program_that_exports_keeps_its_platforms(run, tmp_path, set_platforms
     assert jax.config.jax_platforms == "tpu,cpu"
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("platforms", "advice"),
     [("tpu", "=tpu,cpu[.]"), ("tpu,cpu", "=cpu[.].*in use"), (None, "=cpu[.].*in use")],

@@ -10,8 +10,6 @@ from decentral_jax.sites._files import Change, Record
 from decentral_jax.sites._protocol._outliers import RECENT_ROUNDS, too_large
 from decentral_jax.sites._protocol._requests import Compute, Get, Together
 
-pytestmark = pytest.mark.quick
-
 MODEL = 100.0  # its length
 
 
@@ -106,6 +104,7 @@ def rounds_of_cosine_cycles(cycle, round_steps, speed, peak, fragments):
         yield changes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fragments", [1, 2, 8])
 @pytest.mark.parametrize("peak", [1.0, 30.0, 300.0])
 def test_a_restart_of_the_rate_counts_wherever_the_rounds_end(peak, fragments):

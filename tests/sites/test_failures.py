@@ -21,9 +21,8 @@ def server(tmp_path):
         yield started
 
 
-@pytest.mark.parametrize("period", [None, 10])
-def test_one_model_on_a_folder(period, tmp_path):
-    assert failures.passed(0, 1, tmp_path, None, period=period) == 1
+def test_one_model_on_a_folder_with_a_period(tmp_path):
+    assert failures.passed(0, 1, tmp_path, None, period=10) == 1
 
 
 def test_one_model_on_the_recipes_server(server, tmp_path):

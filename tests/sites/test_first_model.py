@@ -13,7 +13,6 @@ from decentral_jax.sites._runtime._exchange import Exchange
 from tests.support.sites.counting import PERIODS, ZEROS, Site, count_to, value
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("wrong", "dtype"), [(np.nan, "float32"), (-np.inf, jnp.bfloat16)]
 )
@@ -63,7 +62,6 @@ def test_sites_under_srun_stay_jobs_of_their_own(tmp_path, monkeypatch):
     assert _agreement._is_independent
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("period", "outer"), [(None, "flat"), (2, "adaptive")])
 def test_a_new_run_has_the_flat_rule_where_that_works(period, outer, tmp_path):
     dj.sites.Site(ZEROS, tmp_path, period=period).close()
@@ -73,7 +71,6 @@ def test_a_new_run_has_the_flat_rule_where_that_works(period, outer, tmp_path):
     assert plan() == plan(outer=outer)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("outer", "period", "forked"),
     [("flat", None, "flat"), ("flat", 2, "adaptive"), ("adaptive", None, "adaptive")],

@@ -31,7 +31,6 @@ ODD = [(700, 5), (3, 131, 259), (1001,), (40, 7, 3, 4), (3, 3, 2, 8), (), (0, 3)
 ODD += [(64, 48, 3, 3), (4, 300, 8), (600, 1), (1, 600), (1, 200, 40), (3, 700)]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("fragments", [1, 2, 7, 200])
 @pytest.mark.parametrize("is_format_3", [True, False])
 def test_the_tiles_are_those_of_one_job(fragments, is_format_3):
@@ -66,8 +65,14 @@ def test_a_real_model_has_even_fragments_and_few_more_bytes():
     assert flat.sum() < 1.06 * blocks.sum()
 
 
-@pytest.mark.parametrize("is_merged", [True, False])
-@pytest.mark.parametrize("shape", [(8, 256), (256, 8)])
+@pytest.mark.parametrize(
+    ("shape", "is_merged"),
+    [
+        pytest.param((8, 256), True, marks=pytest.mark.slow),
+        ((256, 8), False),
+        pytest.param((256, 8), True, marks=pytest.mark.slow),
+    ],
+)
 def test_rounds_follow_the_reference(shape, is_merged, monkeypatch):
     """Without merging, the mean is not compressed a second time."""
     steps, weights = 20, np.array([1.0, 2.0, 1.0, 4.0])
@@ -124,7 +129,14 @@ def test_rounds_follow_the_reference(shape, is_merged, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "shape", [(512, 16), (64, 1), (64, 40), (4, 128, 8), (26, 100, 16), (128, 2, 4)]
+    "shape",
+    [
+        (512, 16),
+        *(
+            pytest.param(shape, marks=pytest.mark.slow)
+            for shape in [(64, 1), (64, 40), (4, 128, 8), (26, 100, 16), (128, 2, 4)]
+        ),
+    ],
 )
 def test_unused_rows_of_a_table_only_decay(shape):
     likes = {"x": {"shape": list(shape), "dtype": "float32"}}

@@ -1,5 +1,6 @@
 """Each pass over a pipeline of Grain has its examples once, with new random numbers."""
 
+import itertools
 import json
 import tarfile
 from pathlib import Path
@@ -33,9 +34,14 @@ def stored_run(version, name, folder):
     return run, json.loads(run.with_suffix(".json").read_text())
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("reshuffles", [True, False])
-@pytest.mark.parametrize("name", PIPELINES)
+@pytest.mark.parametrize(
+    "name",
+    [
+        x if x in ("random map", "shuffle") else pytest.param(x, marks=pytest.mark.slow)
+        for x in PIPELINES
+    ],
+)
 def test_passes_differ_only_in_their_random_numbers(name, reshuffles):
     data = PIPELINES[name]
     before = [data[k] for k in range(COUNT)]
@@ -47,8 +53,15 @@ def test_passes_differ_only_in_their_random_numbers(name, reshuffles):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["new", "0.4.0", "0.5.0"])
-@pytest.mark.parametrize("name", PIPELINES)
+@pytest.mark.parametrize(
+    ("name", "version"),
+    [
+        ("shuffle", "new"),
+        ("index, then shuffle", "new"),
+        ("endless mixture", "new"),
+        *itertools.product(PIPELINES, ["0.4.0", "0.5.0"]),
+    ],
+)
 def test_a_run_keeps_its_place(name, version, tmp_path):
     data = PIPELINES[name]
     if version == "new":
@@ -76,7 +89,7 @@ class Labels(grain.MapDataset):
         return self._parent[index]
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("shuffles", [1, 2])
 @pytest.mark.parametrize(
     "labels_of",
@@ -98,7 +111,7 @@ def test_a_zip_keeps_inputs_with_their_labels(labels_of, shuffles):
     np.testing.assert_array_equal(*seen.T)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REGROUPED)
 def test_a_run_of_version_0_5_has_the_groups_of_grains_own_epochs(name):
     data = REGROUPED[name]
@@ -107,8 +120,18 @@ def test_a_run_of_version_0_5_has_the_groups_of_grains_own_epochs(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["new", "repeat", "0.4.0", "0.5.0", "0.6.0"])
-@pytest.mark.parametrize("name", REGROUPED)
+@pytest.mark.parametrize(
+    ("name", "version"),
+    [
+        ("pairs", "new"),
+        ("pairs", "repeat"),
+        ("zip", "new"),
+        ("flat map", "repeat"),
+        ("windows", "new"),
+        ("one shard", "repeat"),
+        *itertools.product(REGROUPED, ["0.4.0", "0.5.0", "0.6.0"]),
+    ],
+)
 def test_a_run_with_groups_keeps_its_place(name, version, tmp_path):
     data = REGROUPED[name]
     repeat = version == "repeat"

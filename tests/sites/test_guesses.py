@@ -49,10 +49,10 @@ def train_two(folder, period, tx, steps=40):
 # Optimizers that hold a model
 
 
-@pytest.mark.sample(2)
 @pytest.mark.slow
-@pytest.mark.parametrize("follows", [False, True])
-@PERIODS
+@pytest.mark.parametrize(
+    ("period", "follows"), [(None, False), (2, False), (None, True)]
+)
 def test_steps_that_undo_exchanges_are_named(period, follows, tmp_path, caplog):
     tx = dj.follow_exchanges(MASTER) if follows else MASTER
     train_two(tmp_path, period, tx)
@@ -94,12 +94,12 @@ def test_a_late_job_with_master_weights_continues_the_run(follows, tmp_path, cap
 # Values, and not objects
 
 
-@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "copy", [jnp.copy, jax.device_get], ids=["on the devices", "on the host"]
+    ("period", "copy"),
+    [(None, jnp.copy), (2, jax.device_get)],
+    ids=["on the devices", "on the host"],
 )
-@PERIODS
 def test_finish_knows_a_copy_of_an_earlier_model(period, copy, tmp_path, caplog):
     """The largest leaf is frozen, and so is the first row of the other one."""
     split = jax.NamedSharding(
@@ -155,7 +155,6 @@ def over_two_devices(*spec):
     return jax.NamedSharding(jax.sharding.Mesh(jax.devices()[:2], "x"), jax.P(*spec))
 
 
-@pytest.mark.sample(5)
 @pytest.mark.slow
 @pytest.mark.parametrize("trained", ["host", "rows"])
 @pytest.mark.parametrize("given", PLACES)
@@ -173,8 +172,9 @@ def test_the_loop_may_place_the_model_elsewhere(given, trained, tmp_path, caplog
         np.testing.assert_array_equal(site.finish(np.asarray(earlier)), common)
 
 
-@pytest.mark.quick
-@pytest.mark.parametrize("is_earlier", [False, True])
+@pytest.mark.parametrize(
+    "is_earlier", [pytest.param(False, marks=pytest.mark.slow), True]
+)
 def test_a_site_watches_the_one_leaf_of_many_that_trains(is_earlier, tmp_path):
     with Site([np.zeros(16, "float32")] * 40, tmp_path, period=100) as site:
         models = [site.params]
@@ -209,7 +209,6 @@ def test_the_classes_of_a_model_get_nothing_but_arrays(tmp_path):
 # Lengths of changes
 
 
-@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("first_rate", [1e-3, 1e-7])
 @PERIODS

@@ -44,6 +44,7 @@ def test_a_round_that_passes_several_multiples_keeps_each(
     assert dj.sites.load(tmp_path, like=ZEROS, at="step-3").max() >= 3
 
 
+@pytest.mark.slow
 @PERIODS
 def test_a_slow_upload_costs_no_model(period, tmp_path, monkeypatch):
     before_writes(monkeypatch, "models/", lambda: time.sleep(0.3))

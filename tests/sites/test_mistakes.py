@@ -29,10 +29,8 @@ def present(folder):
     return np.asarray(dj.sites.load(folder, like=ZEROS))
 
 
-@pytest.mark.sample(3)
 @pytest.mark.slow
-@pytest.mark.parametrize("sites", [1, 2, 3])
-@PERIODS
+@pytest.mark.parametrize(("sites", "period"), [(1, None), (2, 2), (3, None), (3, 2)])
 def test_a_spike_is_left_out_with_any_number_of_sites(sites, period, tmp_path):
     """Of three sites, two have the spike."""
 
@@ -233,7 +231,6 @@ def test_leave_hands_in_the_steps_that_close_loses(period, tmp_path, caplog):
     assert "are lost: it closes with up to 1 unsent" in caplog.text
 
 
-@pytest.mark.sample(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("last", [4, 5])
 @pytest.mark.parametrize("overlap", [False, True])

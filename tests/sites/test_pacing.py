@@ -96,7 +96,6 @@ def test_a_diverged_site_has_nothing_to_send(exchanging):
     assert [step(exchanging), step(exchanging)] == ["", "CHECK SEND"]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("failing", [Action.CHECK, Action.RECEIVE, Action.SEND])
 def test_an_action_that_raises_is_due_again(exchanging, failing):
     step(exchanging)
@@ -107,7 +106,6 @@ def test_an_action_that_raises_is_due_again(exchanging, failing):
     assert again[-1] == Action.SEND
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("common_steps", "middle"),
     [

@@ -12,7 +12,6 @@ PARAMS = jax.ShapeDtypeStruct((82_000_000,), "float32")
 plan = functools.partial(dj.sites.plan, PARAMS, sites=4, bandwidth=6.25e6, compute=0.5)
 
 
-@pytest.mark.quick
 def test_a_long_run_pauses_and_a_fast_link_stalls_the_loop_only_so_far():
     periods = [plan(num_steps=x).period for x in (None, 20_000, 160_000, 10**7)]
     assert periods == [periods[0], periods[0], 100, 240]
@@ -20,7 +19,6 @@ def test_a_long_run_pauses_and_a_fast_link_stalls_the_loop_only_so_far():
     assert plan().stall_seconds == pytest.approx(0.41)
 
 
-@pytest.mark.quick
 def test_the_price_is_that_of_all_bytes_and_requests():
     names = "price_per_gb", "price_per_million_writes", "price_per_million_reads"
     free = dict.fromkeys(names, 0)
@@ -37,7 +35,6 @@ def test_the_price_is_that_of_all_bytes_and_requests():
         plan(price_per_gb=-1)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("share", [0.5, 0.1])
 def test_the_cap_of_a_cheaper_plan_gives_that_plan(share):
     found = plan(num_steps=160_000)

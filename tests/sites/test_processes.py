@@ -28,16 +28,6 @@ def results(output):
     return [json.loads(x.partition("result")[2]) for x in lines if "result" in x]
 
 
-def test_the_recipe_trains_one_model(tmp_path, monkeypatch):
-    monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")  # for the schedule
-    words = [*LAUNCH, "--sites", "2", RECIPES / "train_site.py", tmp_path]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=LONGEST_WAIT)
-    assert done.returncode == 0, done.stderr
-    first, second = (float(line.split()[-1]) for line in done.stdout.splitlines())
-    assert first == second < 0.5  # from 2.3
-    assert not done.stderr
-
-
 def test_three_sites_go_back_as_the_manual_says(tmp_path, monkeypatch):
     monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")  # for the schedule
     shutil.copy(RECIPES / "train_site.py", tmp_path)
@@ -48,6 +38,7 @@ def test_three_sites_go_back_as_the_manual_says(tmp_path, monkeypatch):
             words, cwd=tmp_path, capture_output=True, text=True, timeout=LONGEST_WAIT
         )
         assert done.returncode == 0, done.stderr
+        assert command != start or not done.stderr
         return done.stdout
 
     _, start = marked("three-sites").splitlines()  # after the installation

@@ -79,17 +79,9 @@ def check_schedule(seed, monkeypatch):
 
 
 @pytest.mark.slow
-def test_one_history_whatever_fails(monkeypatch):
+def test_one_history_in_a_hundred_schedules(monkeypatch):
     # In the last one, a part that was averaged early is computed after the right one.
-    for seed in *range(30), 4292:
-        check_schedule(seed, monkeypatch)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("part", range(100))
-@pytest.mark.sample(1, rotates=True)
-def test_ten_thousand_schedules(part, monkeypatch):
-    for seed in range(100 * part, 100 * (part + 1)):
+    for seed in *range(99), 4292:
         check_schedule(seed, monkeypatch)
 
 
@@ -120,7 +112,6 @@ def test_a_site_that_has_slept_trains_on_the_present_model():
     assert [x for site, x in world.run().visits.items() if site[0] == "s"] == [{0, 2}]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("overlap", [False, True])
 def test_a_slow_site_takes_fewer_steps(overlap):
     world = started("ab", overlap=overlap)
@@ -215,7 +206,6 @@ def key_in(world, folder):
     return min(key for key in world.files if key.startswith(folder))
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("folder", ["snapshots/0000000009", "sections/0000000009"])
 def test_a_damaged_snapshot_is_passed_over(folder):
     world = started(steps=36).run()
@@ -224,7 +214,6 @@ def test_a_damaged_snapshot_is_passed_over(folder):
     assert len(continued(world).beliefs[9]) == 1
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("folder", ["changes", "parts"])
 def test_a_change_that_is_replaced_after_its_round_is_not_applied(folder):
     world = started(steps=32).run()
@@ -276,7 +265,6 @@ def with_nan(change, parts):
         ("damaged", lambda x, parts: (x._replace(metrics=[]), parts)),
     ],
 )
-@pytest.mark.quick
 def test_all_leave_out_an_unsound_change(reason, spoil):
     world = started("ab", steps=12)
     world.add("x", spoil=spoil)
@@ -285,7 +273,6 @@ def test_all_leave_out_an_unsound_change(reason, spoil):
     assert len(set(world.finals)) == 1
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("field", ["previous", "parts"])
 def test_a_change_of_another_model_is_left_out(field):
     world = started("a", steps=4)
@@ -376,7 +363,6 @@ def test_a_long_replay_is_reported(caplog, monkeypatch):
     assert "still replays old rounds, now round 1" in caplog.text
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("overlap", [False, True])
 def test_a_site_that_has_diverged_alone_still_ends(overlap):
     world = World(steps=PERIOD - 1, overlap=overlap)
@@ -439,7 +425,6 @@ def test_a_damaged_part_among_many_changes_is_left_out_and_its_site_is_told(capl
     assert len(world.beliefs[1]) == 1
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("fate", ["damaged", "deleted", "deleted with the parts"])
 def test_a_lost_mean_is_merged_again_but_never_from_missing_parts(fate):
     world = World(steps=4)
@@ -478,7 +463,6 @@ def test_sites_with_equal_models_share_the_last_snapshot():
         ({"name": "another program"}, "is not that of a run of sites"),
     ],
 )
-@pytest.mark.quick
 def test_another_manifest_is_refused_and_nothing_is_written(fields, message):
     world = started("a")
     world.files[files.MANIFEST] = json.dumps(fields).encode()

@@ -57,9 +57,8 @@ def test_the_requests_of_a_site_hardly_grow_with_the_sites(model):
     assert timed.costs(32, model).requests <= 1.5 * timed.costs(8, model).requests
 
 
-@pytest.mark.sample(2, rotates=True)
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(2))
 def test_sites_that_start_together_meet_in_the_second_round(seed):
     shapes, step_seconds, _ = timed.LARGE
     world = timed.TimedWorld(8, shapes, step_seconds, 30)

@@ -81,7 +81,6 @@ def test_a_change_counts_by_its_weight(tmp_path):
         assert_close(model, 3 / 4 * FAST + 1 / 4 * SLOW)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("weights", "fast_share"),
     # The fast site's change counts 25 / sqrt(25) times the weight of a step.
@@ -93,7 +92,7 @@ def test_a_weight_is_divided_by_the_root_of_its_steps(weights, fast_share, tmp_p
     assert_close(model[ODD], mean_move(STEPS, fast_share)[ODD])
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_steps", "fade"),
     # With a period of 25, the momentum fades over the last 320 steps.
@@ -113,7 +112,6 @@ def test_the_momentum_fades_toward_the_last_step(num_steps, fade, tmp_path):
     assert_close(model[ODD], (mean + fade * momentum)[ODD])
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("end", ["finish", "leave"])
 def test_an_ending_site_receives_a_fragment_before_it_sends_it_again(end, tmp_path):
     """Otherwise, its last change would undo what round 0 has brought from the other."""
@@ -124,6 +122,7 @@ def test_an_ending_site_receives_a_fragment_before_it_sends_it_again(end, tmp_pa
     assert_close(last[EVEN], (first + 3 / 4 * (STEPS - 1) * FAST)[EVEN])
 
 
+@pytest.mark.slow
 def test_a_change_starts_from_the_model_in_the_dtypes_of_the_sites(tmp_path):
     """Otherwise, each change would undo what the sites' dtypes cannot yet show.
 

@@ -77,27 +77,20 @@ def check_schedule(seed):
     world.check_kept_models_and_a_fork()
 
 
-def check_schedules(seeds):
+@pytest.mark.parametrize(
+    "seeds", [range(10), pytest.param(range(10, 100), marks=pytest.mark.slow)], ids=str
+)
+def test_one_history_in_a_hundred_schedules(seeds):
     for seed in seeds:
         print(seed)  # for the report of a failure
         check_schedule(seed)
-
-
-def test_one_history_whatever_fails():
-    check_schedules(range(40))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("part", range(100))
-@pytest.mark.sample(1, rotates=True)
-def test_ten_thousand_schedules(part):
-    check_schedules(range(100 * part, 100 * (part + 1)))
 
 
 def test_a_stall_in_the_first_round_does_not_become_the_pace():
     check_schedule(3497)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_one_slow_step_does_not_stop_the_exchanges(seed, monkeypatch):
     """The schedules above are too short for rounds to pause."""

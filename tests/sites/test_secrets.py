@@ -49,7 +49,6 @@ def read(store):
         driver.close()
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     "address",
     [

@@ -472,7 +472,6 @@ def test_the_command_follows_a_run_that_has_not_begun(tmp_path, capsys, monkeypa
     assert "for the rounds 0 to 0, pass --last 2" in capsys.readouterr().out
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("params", "options", "message"),
     [
@@ -541,7 +540,6 @@ def test_a_weight_may_be_donated_later(tmp_path):
         np.testing.assert_array_equal(site.sync(params), [1])
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("fate", ["donated", "overwritten", "cleared"])
 def test_a_site_reports_the_metrics_as_they_were_passed(tmp_path, capsys, fate):
     loss = jnp.array(2.5) if fate == "donated" else np.array(2.5)

@@ -33,7 +33,6 @@ def test_noise_and_one_site_are_no_spike(noise):
     assert not any(spikes_in([[1, 1, 1]] * 50 + [[1, 1, 9]] * 9))
 
 
-@pytest.mark.quick
 def test_a_spike_lasts_until_the_loss_is_back_or_has_become_usual():
     noise = np.random.default_rng(0).normal(0, 0.1, (200, 4))
     losses = np.repeat([1.88, 3.01, 1.88, 5.0], [60, 10, 60, 70])[:, None] + noise

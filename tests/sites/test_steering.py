@@ -109,7 +109,6 @@ def test_one_snapshot_stays_for_each_doubling_of_the_age():
             assert any(age <= newest - x < 4 * age for x in kept)
 
 
-@pytest.mark.quick
 @PERIODS
 def test_a_name_holds_the_best_model_or_the_latest(period, tmp_path):
     with Site(ZEROS, tmp_path, period=period) as site:
@@ -231,7 +230,6 @@ def test_a_damaged_kept_model_is_named(tmp_path):
         load(tmp_path, "best")
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("name", "params", "loss", "message"),
     [
@@ -359,7 +357,6 @@ def test_untrained_leaves_that_are_not_finite_stay_at_their_site(
         assert state == 1
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("state", "untrained", "message"),
     [
@@ -416,6 +413,7 @@ def test_a_site_that_starts_again_continues_its_line_in_the_plot():
     assert lines == {"a-1": "a-1", "a-2": "a-2", "b-3": "b-3", "a-4": "a-2"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["finished", "unfinished", "many", "large"])
 def test_a_stored_run_can_be_loaded_and_forked(name, tmp_path):
     stored = Stored("sites_1", "55e4256", name)

@@ -70,9 +70,7 @@ def test_escaped_urls_are_runs_of_their_own(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "scheme", ["", pytest.param("file://", marks=pytest.mark.quick)]
-)
+@pytest.mark.parametrize("scheme", ["", "file://"])
 def test_the_name_of_a_folder_is_taken_as_it_is(scheme, tmp_path, caplog):
     names = ["try", "try#1", "try?1", "tr%79"]
     for step, name in zip([4, 3, 2, 1], names, strict=True):

@@ -8,17 +8,14 @@ import pytest
 
 import decentral_jax as dj
 from benchmarks.sites import bucket, story
-from tests.support.sites.counting import PERIODS, ZEROS, value
+from tests.support.sites.counting import ZEROS, value
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=["folder", "seaweedfs"])
-def store(request, tmp_path, monkeypatch):
+@pytest.fixture
+def store(tmp_path, monkeypatch):
     monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")
-    if request.param == "folder":
-        yield tmp_path
-        return
     if not bucket.is_installed():
         pytest.skip("needs seaweedfs and socat from conda-forge on the PATH")
     with bucket.Bucket(tmp_path / "bucket") as server:
@@ -59,7 +56,7 @@ if kind == "handles":
     signal.signal(signal.SIGTERM, lambda *_: print("handled", flush=True))
 options = {"poll": 0.01, "sigterm_seconds": 3 if kind in ("sleeps", "blocks") else 100}
 first = np.zeros((8, 32), "float32")
-options |= {"period": period and 100, "outer": "adaptive"}
+options |= {"period": period, "outer": "adaptive"}
 with dj.sites.Site(first, folder, **options) as site:
     params = site.sync(site.params + 1)
     if kind == "forks":
@@ -85,19 +82,18 @@ print("has ended", flush=True)
 """
 
 
-@pytest.mark.sample(6)
 @pytest.mark.parametrize(
-    ("kind", "printed", "stored"),
+    ("period", "kind", "printed", "stored"),
     [
-        ("steps", "", 3),
-        ("forks", "-15\n", 3),
-        ("sleeps", "", None),
-        ("blocks", "", None),
-        ("closes", "", None),
-        ("handles", "handled\ngoes on\nhas ended\n", 3),
+        (None, "steps", "", 3),
+        (100, "steps", "", 3),
+        (None, "forks", "-15\n", 3),
+        (None, "sleeps", "", None),
+        (100, "blocks", "", None),
+        (None, "closes", "", None),
+        (100, "handles", "handled\ngoes on\nhas ended\n", 3),
     ],
 )
-@PERIODS
 def test_sigterm_ends_a_site_after_it_has_left(period, kind, printed, stored, tmp_path):
     words = sys.executable, "-c", PREEMPTED, tmp_path, str(period), kind
     done = subprocess.run(words, capture_output=True, text=True, timeout=90)

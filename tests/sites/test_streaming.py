@@ -216,7 +216,6 @@ def test_fragments_keep_sharding_and_dtype(kind, spec, tmp_path, small_files):
     np.testing.assert_array_equal(np.asarray(found, "float32"), 8 * start)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("count", [1, 2, 5, 8])
 @pytest.mark.parametrize(
     "shapes",
@@ -321,7 +320,6 @@ def test_the_plan_has_the_bytes_of_a_period(merges, tmp_path, monkeypatch):
     assert (tmp_path / "merged").exists() == merges
 
 
-@pytest.mark.quick
 def test_the_plan_says_what_sites_are_worth_and_keeps_a_cap():
     params = jax.ShapeDtypeStruct((82_000_000,), "float32")
     plan = functools.partial(dj.sites.plan, params, sites=8, bandwidth=6e6, compute=0.5)
@@ -337,7 +335,6 @@ def test_the_plan_says_what_sites_are_worth_and_keeps_a_cap():
         capped.period = 1
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("options", "message"),
     [
