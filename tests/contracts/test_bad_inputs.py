@@ -28,9 +28,6 @@ from tests.support.bad_topologies import HALVES, ONE_PEER, RING
 from tests.support.layouts import compilations, nested_vmap
 from tests.support.registry import ALGORITHMS as ALL_ALGORITHMS
 
-# The default run has all cases, because they compile next to nothing.
-pytestmark = pytest.mark.quick
-
 T = dj.topology
 # A bipartite graph without self-weights has the eigenvalue -1.
 BIPARTITE = T.Topology((np.roll(np.eye(8), 1, 0) + np.roll(np.eye(8), -1, 0)) / 2)

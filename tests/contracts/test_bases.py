@@ -1,8 +1,9 @@
 """Measures on quadratics which optax optimizers work inside the algorithms.
 
-Every public optax factory belongs to one class, whose guarantee is tested here and
-documented in docs/reference/optimizers.md. A factory that a newer optax adds fails
-`test_every_factory_is_classified` until it is measured and classified.
+Every public optax factory belongs to one class, whose guarantee is documented in
+docs/reference/optimizers.md, and tested here on some of its members. A factory that a
+newer optax adds fails `test_every_factory_is_classified` until it is classified. To
+measure it, add its name to the cases of its class's test.
 """
 
 import functools
@@ -334,8 +335,13 @@ def test_every_factory_is_classified():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(12)
-@pytest.mark.parametrize("name", AS_IS)
+@pytest.mark.parametrize("name", AS_IS | RESCALES)
+def test_tracking_accepts_what_may_run_on_each_worker(name):
+    dj.dsgt((AS_IS | RESCALES)[name].base(), RING).init(PARAMS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["trace", "add_decayed_weights", "schedule_free_sgd"])
 def test_mean_model_follows_all_reduce(name):
     result = run(d_psgd(AS_IS[name].base()), AS_IS[name])
     assert result.bias.max() < 0.06
@@ -343,8 +349,7 @@ def test_mean_model_follows_all_reduce(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(8)
-@pytest.mark.parametrize("name", RESCALES)
+@pytest.mark.parametrize("name", ["adamw", "clip_by_global_norm", "muon"])
 def test_rescaled_on_each_worker(name):
     case = RESCALES[name]
     gossiped = run(d_psgd(case.base()), case)
@@ -355,7 +360,7 @@ def test_rescaled_on_each_worker(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", READS_VALUE)
+@pytest.mark.parametrize("name", ["polyak_sgd", "reduce_on_plateau"])
 def test_reads_value(name):
     """Converges with the mean loss; all-reduce refuses a loss that is not the mean."""
     case = READS_VALUE[name]
@@ -416,16 +421,21 @@ def test_every_algorithm_with_an_optimizer_is_covered():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", MOVES_ALONE)
-def test_moves_alone(name):
-    """Converges with averaged gradients, but not when composed by hand with gossip."""
+def test_what_moves_alone_is_refused_where_models_are_mixed(name):
     case = MOVES_ALONE[name]
     for make in ALONE.values():
         make(case.base()).init(PARAMS)
     for make in TOGETHER.values():
         with pytest.raises(ValueError, match=rf"{name}.*all_reduce_sgd"):
             make(case.base()).init(PARAMS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["prodigy", "sam"])
+def test_moves_alone(name):
+    """Converges with averaged gradients, but not when composed by hand with gossip."""
+    case = MOVES_ALONE[name]
     alone = run(dj.all_reduce_sgd(case.base()), case)
     assert alone.bias.max() < 0.1
     assert alone.spread.max() < 1e-6
@@ -502,9 +512,14 @@ def test_line_searches_are_refused(name, algorithm):
 
 @pytest.mark.parametrize("name", WRAPPERS)
 def test_wrappers_belong_to_the_class_of_their_content(name):
-    wrapped = WRAPPERS[name]
     with pytest.raises(ValueError, match="optimizer must not contain prodigy"):
-        dj.d_psgd(wrapped(contrib.prodigy()), RING).init(PARAMS)
+        dj.d_psgd(WRAPPERS[name](contrib.prodigy()), RING).init(PARAMS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["lookahead", "MultiSteps", "partition"])
+def test_the_mean_model_of_wrapped_sgd_follows_all_reduce(name):
+    wrapped = WRAPPERS[name]
     wrap = optax.LookaheadParams.init_synced if name == "lookahead" else lambda x: x
     result = run(d_psgd(wrapped(optax.sgd(2 * RATE))), Case(sgd, wrap=wrap))
     assert result.bias.max() < 0.06

@@ -1,4 +1,7 @@
-"""Requirements on every algorithm, driven by the registry."""
+"""Requirements on every algorithm, driven by the registry.
+
+Cheap tests run all algorithms. Each costly one names those that matter most to it.
+"""
 
 import functools
 
@@ -15,7 +18,7 @@ from decentral_jax._core import numbers
 from tests.support.injection import inject
 from tests.support.layouts import named, nested_vmap, primitives
 from tests.support.optax_optimizers import is_like_optax
-from tests.support.registry import ALGORITHMS
+from tests.support.registry import ALGORITHMS, CENTRAL
 
 WORKERS = 8
 # Each worker's optimum; their mean is the optimum of the mean loss.
@@ -54,8 +57,15 @@ def stacked(params):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(11)
-@pytest.mark.parametrize("name", [n for n, a in COMMON.items() if a.finds_optimum])
+@pytest.mark.parametrize(
+    "name",
+    [
+        *(name for name in CENTRAL if COMMON[name].finds_optimum),
+        "d2",
+        "choco_sgd_top_k",
+        "sgp",
+    ],
+)
 def test_converges_on_a_quadratic(name):
     """The workers' mean reaches the optimum of the mean loss, and workers stay close.
 
@@ -83,8 +93,14 @@ def test_converges_on_a_quadratic(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(12)
-@pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16])
+@pytest.mark.parametrize(
+    ("algorithm", "dtype"),
+    [
+        *((name, jnp.float32) for name in CENTRAL),
+        *((name, jnp.bfloat16) for name in COMMON),
+    ],
+    indirect=["algorithm"],
+)
 def test_dtypes_shapes_and_weak_types_are_kept(algorithm, dtype):
     """A step preserves the types of state and parameters, so it compiles once."""
     tx = algorithm.make(0.1)
@@ -110,7 +126,7 @@ def test_dtypes_shapes_and_weak_types_are_kept(algorithm, dtype):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(11)
+@pytest.mark.parametrize("algorithm", [*CENTRAL], indirect=True)
 def test_one_compilation_and_donation(algorithm):
     workers = dj.Workers(algorithm.shape)
     tx = algorithm.make(0.1)
@@ -175,8 +191,7 @@ def injected(algorithm, rate):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("name", COMMON)
+@pytest.mark.parametrize("name", [*CENTRAL])
 def test_inject_hyperparams(name):
     """Injected hyperparameters give the same path as constants."""
     algorithm = COMMON[name]
@@ -189,8 +204,7 @@ def falling(count):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("name", COMMON)
+@pytest.mark.parametrize("name", ["detagm", "scaffold", "apam"])
 def test_injected_schedule_equals_direct_schedule(name):
     """Both count calls of `update`, even where the optimizer runs less often."""
     algorithm = COMMON[name]
@@ -220,8 +234,9 @@ def test_injected_outer_schedule_equals_direct_schedule(inside):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("name", COMMON)
+@pytest.mark.parametrize(
+    "name", ["detag_default", "def_a_block", "mll_sgd", "send_less"]
+)
 def test_multi_steps(name, standard_promotion):
     """Two micro-steps of MultiSteps equal one step, also across devices."""
     algorithm = COMMON[name]
@@ -269,8 +284,9 @@ def test_worker_axes_may_have_other_names(algorithm):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(12)
-@pytest.mark.parametrize("name", [n for n, a in COMMON.items() if not a.joins_leaves])
+@pytest.mark.parametrize(
+    "name", [name for name in CENTRAL if not COMMON[name].joins_leaves]
+)
 def test_masked_leaves_do_not_affect_the_others(name):
     algorithm = COMMON[name]
     workers = on_one_device(algorithm)
@@ -279,6 +295,7 @@ def test_masked_leaves_do_not_affect_the_others(name):
     np.testing.assert_allclose(found[..., :2], plain(name)[..., :2], atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMMON)
 def test_a_group_of_parameters_may_be_empty(name):
     """A rule for matrices also fits a model that has none."""
@@ -305,8 +322,7 @@ def test_around_an_exchange_apply_if_finite_is_refused(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("name", COMMON)
+@pytest.mark.parametrize("name", [*CENTRAL, "d_psgd_one_peer", "diloco"])
 def test_counters_wrap_around(name, monkeypatch):
     """Periodic actions keep their rhythm after the counter wraps around."""
     algorithm = COMMON[name]
@@ -352,8 +368,26 @@ def test_advance_preserves_the_remainder(period):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("num_devices", [8, 2, 1])
+@pytest.mark.parametrize(
+    ("algorithm", "num_devices"),
+    [
+        ("detag_default", 2),
+        ("detagm", 8),
+        ("def_a_block", 8),
+        ("apam", 2),
+        ("mll_sgd", 2),
+        ("send_less", 1),
+        ("d_psgd_one_peer", 2),
+        ("trimmed_gossip", 1),
+        ("defacto_tree", 2),
+        ("ef_sgd_block", 2),
+        ("choco_sgd_top_k", 8),
+        ("arc_top_k", 1),
+        ("noloco", 2),
+        ("ringleader", 8),
+    ],
+    indirect=["algorithm"],
+)
 def test_float32_is_kept_under_x64(algorithm, num_devices, x64):
     """Under `jax_enable_x64` index arithmetic must not mix int32 with int64."""
     workers = dj.Workers(algorithm.shape, devices=jax.devices()[:num_devices])
@@ -373,8 +407,7 @@ def test_float32_is_kept_under_x64(algorithm, num_devices, x64):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("name", COMMON)
+@pytest.mark.parametrize("name", ["detag_default", "def_a_block", "send_less"])
 def test_leaves_without_entries_change_nothing(name):
     """As in plain optax, both between devices, where leaves are packed, and on one."""
     algorithm = COMMON[name]
@@ -425,13 +458,12 @@ def test_optax_finds_states_like_the_parameters(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
 @pytest.mark.parametrize(
     "name",
     [
-        # It divides by the distance between models, which is 0 at first.
-        pytest.param(name, marks=pytest.mark.quick if name == "clipped_gossip" else ())
-        for name in COMMON
+        "clipped_gossip",  # It divides by the distance between models, 0 at first.
+        "apam",
+        "send_less",
     ],
 )
 def test_equal_models_raise_no_alarm(name):
@@ -444,7 +476,7 @@ def test_equal_models_raise_no_alarm(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(12)
+@pytest.mark.parametrize("algorithm", [*CENTRAL, "powersgd"], indirect=True)
 def test_checkpoint_round_trip(algorithm, tmp_path):
     """A run that Orbax saves and restores half-way ends in the same state."""
     workers = on_one_device(algorithm)

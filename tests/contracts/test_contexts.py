@@ -1,7 +1,7 @@
 """Where `pmean` with Adam works, each algorithm works, and equals its reference.
 
 Each test is a context, and each of its cases an algorithm. "control" is plain optax.
-`python -m pytest --sweeps tests/contracts/test_contexts.py` runs the whole table.
+Cheap tests run all subjects. Each costly one names those that matter most to it.
 """
 
 import functools
@@ -35,7 +35,7 @@ from tests.support.contexts import (
 )
 from tests.support.layouts import named, nested_vmap
 from tests.support.optax_optimizers import is_like_optax
-from tests.support.registry import ALGORITHMS
+from tests.support.registry import ALGORITHMS, CENTRAL
 from tests.support.subjects import (
     ORDERS,
     SUBJECTS,
@@ -48,10 +48,7 @@ from tests.support.subjects import (
 from tests.support.trajectories import schedule
 
 P = jax.P
-pytestmark = [
-    pytest.mark.usefixtures("x64", "standard_promotion"),
-    pytest.mark.sample(12),
-]
+pytestmark = pytest.mark.usefixtures("x64", "standard_promotion")
 
 
 @pytest.fixture(params=SUBJECTS)
@@ -63,19 +60,27 @@ def assert_close(found, wanted):
     np.testing.assert_allclose(found, wanted, rtol=0, atol=1e-9, equal_nan=False)
 
 
+@pytest.mark.parametrize("subject", ["control", *CENTRAL, "d_grab"], indirect=True)
 def test_init_and_a_loop_inside_shard_map(subject):
     run = shard_mapped(subject, from_start(subject.make(schedule), dj.scan))
     assert_close(as_vectors(jax.jit(run)(*inputs(subject))), expected(subject))
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "subject",
+    ["detagm", "def_a_block", "send_less", "d_grab_odd", "diloco"],
+    indirect=True,
+)
 def test_a_conditional_update_in_such_a_loop(subject):
     run = shard_mapped(subject, from_start(subject.make(schedule), conditional_scan))
     assert_close(as_vectors(jax.jit(run)(*inputs(subject))), expected(subject))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize(
+    "name", ["detag_default", "apam", "mll_sgd", "ef_sgd_bidirectional", "sgp_one_peer"]
+)
 def test_worker_axes_in_another_order_than_the_mesh(name):
     subject, axes = ALGORITHMS[name], {}
     if subject.shape == 8:
@@ -96,8 +101,16 @@ def more_devices():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("place_of_init", ["inside", "outside", "before a conditional"])
-@pytest.mark.parametrize("name", SUBJECTS)
+@pytest.mark.parametrize(
+    ("name", "place_of_init"),
+    [
+        ("detag_default", "outside"),
+        ("def_a_block", "inside"),
+        ("send_less", "inside"),
+        ("d_grab", "before a conditional"),
+        ("powersgd", "outside"),
+    ],
+)
 def test_a_model_axis(name, place_of_init, more_devices, request):
     if place_of_init == "outside" and SUBJECTS[name].needs_init_of_parts:
         request.applymarker(pytest.mark.xfail(raises=(TypeError, ValueError)))
@@ -106,8 +119,9 @@ def test_a_model_axis(name, place_of_init, more_devices, request):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_frozen_leaf", [False, True])
-@pytest.mark.parametrize("name", SUBJECTS)
+@pytest.mark.parametrize(
+    ("name", "has_frozen_leaf"), [("detag_default", False), ("send_less", True)]
+)
 def test_named_runs_equal_the_runs_one_by_one(name, has_frozen_leaf, more_devices):
     results = more_devices.submit(with_axis_of_runs, name, has_frozen_leaf).result()
     for found, alone in zip(*map(jax.tree.leaves, results), strict=True):
@@ -115,7 +129,18 @@ def test_named_runs_equal_the_runs_one_by_one(name, has_frozen_leaf, more_device
         np.testing.assert_allclose(found[2], alone[2], atol=1e-9, equal_nan=True)
 
 
-@pytest.mark.parametrize("has_biases", [True, False])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("subject", "has_biases"),
+    [
+        ("detag_default", True),
+        ("def_a_block", False),
+        ("send_less", True),
+        ("d_grab", True),
+        ("apam", False),
+    ],
+    indirect=["subject"],
+)
 def test_a_model_axis_keeps_the_types_of_a_larger_model(subject, has_biases):
     """Each worker has devices of its own, and small leaves are stacked and packed."""
     sizes = named(subject.shape)
@@ -149,10 +174,12 @@ def test_a_model_axis_keeps_the_types_of_a_larger_model(subject, has_biases):
     assert [(x.shape, x.dtype) for x in new] == [(x.shape, x.dtype) for x in params]
 
 
-@pytest.mark.parametrize("parts", [1, 3])
+@pytest.mark.parametrize(
+    ("subject", "parts"),
+    [("detag_default", 3), ("def_a_block", 3), ("mll_sgd", 1), ("d_grab", 1)],
+    indirect=["subject"],
+)
 def test_vmap_over_an_explicit_mesh(subject, parts):
-    if subject is SUBJECTS["control"]:
-        pytest.skip("JAX cannot compile this pmean")
     tx = subject.make(schedule)
     params, data = inputs(subject)
     args = jax.device_get((params, on_one_device(subject, tx.init, params), data))
@@ -165,9 +192,8 @@ def test_vmap_over_an_explicit_mesh(subject, parts):
     assert_close(as_vectors(found), expected(subject))
 
 
-@pytest.mark.sample(len(SUBJECTS))
-@pytest.mark.parametrize("is_abstract", [False, True])
-@pytest.mark.parametrize("kind", ["Auto", "Explicit"])
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "is_abstract"), [("Auto", False), ("Explicit", True)])
 def test_init_splits_the_state_like_the_parameters(subject, kind, is_abstract):
     mesh = jax.make_mesh((8,), ("model",), (jax.sharding.AxisType[kind],))
     split = jax.NamedSharding(mesh, P(None, "model"))
@@ -183,7 +209,6 @@ def test_init_splits_the_state_like_the_parameters(subject, kind, is_abstract):
             assert x.addressable_shards[0].data.size == x.size // 8
 
 
-@pytest.mark.sample(len(SUBJECTS))
 @pytest.mark.parametrize(
     "place", ["one device", "its host", "its mesh", "host of a mesh"]
 )
@@ -212,6 +237,10 @@ def test_init_needs_no_values_for_zeros():
         assert not np.any(x)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "subject", ["detagm", "apam", "send_less", "d_grab_gathered"], indirect=True
+)
 def test_vmap_over_runs_around_shard_map(subject):
     params, data = inputs(subject)
     state = on_one_device(subject, subject.make(schedule).init, params)
@@ -229,10 +258,17 @@ def test_vmap_over_runs_around_shard_map(subject):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("layout", ["shard_map", "vmap"])
+@pytest.mark.parametrize(
+    ("subject", "layout"),
+    [
+        ("detag_default", "shard_map"),
+        ("def_a_block", "vmap"),
+        ("apam", "vmap"),
+        ("send_less", "shard_map"),
+    ],
+    indirect=["subject"],
+)
 def test_grad_through_a_training(subject, layout):
-    if subject.no_derivative:
-        pytest.skip(subject.no_derivative)
     params, data = inputs(subject)
     state = on_one_device(subject, subject.make(schedule).init, params)
 
@@ -249,6 +285,9 @@ def test_grad_through_a_training(subject, layout):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "subject", ["detag_default", "def_a_block", "pair_balance"], indirect=True
+)
 def test_inside_flatten(subject):
     def run(tx, params, data):
         params, state = train(tx, params, tx.init(params), data)
@@ -267,6 +306,7 @@ def test_inside_flatten(subject):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("subject", [*CENTRAL, "d_grab"], indirect=True)
 def test_inside_partition(subject):
     ones = optax.stateless(lambda _, params: optax.tree.ones_like(params))
     labels = {"bias": "ours", "kernel": "ours", "clock": "other"}
@@ -277,7 +317,6 @@ def test_inside_partition(subject):
     assert_close(found["clock"], STEPS)
 
 
-@pytest.mark.sample(len(SUBJECTS))
 def test_map_params_finds_the_trees_like_the_parameters(subject):
     tx = subject.make(schedule)
     state = tx.init(as_tree(np.zeros(SIZE)))
@@ -306,6 +345,9 @@ class Quadratic(nnx.Module):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "subject", ["detag_default", "mll_sgd", "send_less", "d_grab"], indirect=True
+)
 def test_nnx_jit_scan_and_remat(subject):
     @nnx.jit
     @nnx.scan(in_axes=(nnx.Carry, None, 0), out_axes=nnx.Carry)

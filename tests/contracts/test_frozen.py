@@ -53,11 +53,9 @@ def train(tx, params, target, part):
     return params, dj.eval_params(state, params)
 
 
-@pytest.mark.sample(3)
-@pytest.mark.parametrize("layout", ["vmap", "folded_2"])
 @pytest.mark.parametrize(
-    "name",
-    ["d_psgd", "def_a_block", "detag_default", "detag", "diloco", "choco_sgd_top_k"],
+    ("name", "layout"),
+    [("def_a_block", "vmap"), ("detag_default", "folded_2"), ("diloco", "vmap")],
 )
 def test_trained_leaves_move_as_they_do_alone(name, layout):
     tx = COMMON[name].make(0.1)

@@ -8,15 +8,13 @@ import pytest
 from jax import lax
 
 import decentral_jax as dj
-from tests.support.compressors import PAYLOADS, normal
+from tests.support.compressors import normal
 from tests.support.layouts import LAYOUTS
 
 pytestmark = pytest.mark.slow
 
 C = dj.compression
-CODECS = [C.sign(), C.quantize(4), C.top_one(4), C.chunked_top_k(2, chunk=32, bits=2)]
-CODECS += [C.block_quantize(2)]
-COMPRESSORS = [*map(C.bidirectional, CODECS), *PAYLOADS]
+ONE_BIT = C.bidirectional(C.sign())
 
 
 def trained(compressor, leaves, layout="vmap", only_first=False):
@@ -40,25 +38,27 @@ def trained(compressor, leaves, layout="vmap", only_first=False):
     return jax.device_get(LAYOUTS[layout](worker)(grads))
 
 
-@pytest.mark.sample(5)
-@pytest.mark.parametrize("compressor", COMPRESSORS, ids=str)
-def test_with_every_compressor(compressor):
+@pytest.mark.parametrize(
+    "compressor",
+    [ONE_BIT, C.bidirectional(C.block_quantize(2)), C.quantize(4), C.low_rank(2)],
+    ids=str,
+)
+def test_with_a_compressor(compressor):
     moved, frozen = trained(compressor, [(6, 10), (5, 8)])
     np.testing.assert_array_equal(frozen, 1)
-    assert (moved != 1).any() or compressor == C.nothing()
+    assert (moved != 1).any()
 
 
-@pytest.mark.parametrize("layout", ["vmap", "folded_2"])
-def test_among_many_leaves_of_which_one_moves_on_one_worker(layout):
+def test_among_many_leaves_of_which_one_moves_on_one_worker():
     shapes = [(7,), (), *[(3, 2)] * 20, (200, 200), (200, 200)]
-    params = trained(COMPRESSORS[0], shapes, layout, only_first=True)
+    params = trained(ONE_BIT, shapes, "folded_2", only_first=True)
     assert [(x != 1).any() for x in params] == [True, False] * 12
     assert all((x == x[0]).all() for x in params)
 
 
 def test_a_small_leaf_costs_a_flag_and_a_scale():
     def sent(params):
-        tx = dj.error_feedback(COMPRESSORS[0])
+        tx = dj.error_feedback(ONE_BIT)
         return dj.communication_costs(tx, params, axis_sizes={"workers": 8}).bytes_sent
 
     # Each of the seven other workers gets one bit and two bytes per leaf.

@@ -3,7 +3,8 @@
 Hypothesis draws an algorithm and its options, a topology, optax wrappers, a tree,
 dtypes and a layout; see `tests/support/fuzz_cases.py`.
 `DECENTRAL_JAX_FUZZ=1000 python -m pytest -n 0 tests/contracts/test_fuzz.py` runs 1,000
-cases instead of two per algorithm. `DECENTRAL_JAX_FUZZ_SEED=1` draws different cases.
+cases of all algorithms, instead of two each of a few. `DECENTRAL_JAX_FUZZ_SEED=1` draws
+different cases.
 """
 
 import functools
@@ -43,6 +44,7 @@ from tests.support.layouts import LAYOUTS, flat, on_devices, shard_map
 
 COUNT = int(os.environ.get("DECENTRAL_JAX_FUZZ", "0"))
 SEED = int(os.environ.get("DECENTRAL_JAX_FUZZ_SEED", "0"))
+USUAL = "detag_choosing", "detached_sgd", "send_less", "mll_sgd", "apam"
 # optax's optimizers mix dtypes themselves.
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -284,8 +286,7 @@ def each(count, run, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(5)
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize("name", ALGORITHMS if COUNT else USUAL)
 def test_equals_reference(name):
     # Run at least two: the first case that Hypothesis draws is the simplest one.
     each(max(2, COUNT // len(ALGORITHMS)), check)(name)

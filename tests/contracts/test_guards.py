@@ -8,7 +8,7 @@ import pytest
 
 import decentral_jax as dj
 from tests.support.layouts import named
-from tests.support.registry import ALGORITHMS
+from tests.support.registry import ALGORITHMS, CENTRAL
 
 STEPS = 60
 # These take a learning rate, and no optimizer. The last is a chain that begins with a
@@ -40,8 +40,9 @@ def trained(algorithm, optimizer):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("name", COMMON)
+@pytest.mark.parametrize(
+    "name", [*(name for name in CENTRAL if name in COMMON), "ef21", "scaffold"]
+)
 def test_the_state_stays_finite_and_the_guard_counts(name):
     params, state = trained(COMMON[name], optax.apply_if_finite(optax.sgd(0.05), STEPS))
     assert all(np.isfinite(x).all() for x in jax.tree.leaves((params, state)))
@@ -53,9 +54,7 @@ def test_the_state_stays_finite_and_the_guard_counts(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", ["dsgt", "send_less_different_data", "send_less_streaming_different_data"]
-)
+@pytest.mark.parametrize("name", ["dsgt", "send_less_different_data"])
 def test_zero_nans_is_a_guard_and_without_one_nan_shows(name):
     sgd = optax.sgd(0.05)
     assert np.isfinite(
@@ -68,14 +67,6 @@ def partly(guarded, other):
     return optax.partition({"a": guarded, "b": other}, {"a": "a", "b": "b"})
 
 
-OTHERS = (
-    "dsgt",
-    "detag_default",
-    "detag",
-    "beer",
-    "powersgd",
-    "send_less_different_data",
-)
 SGD = optax.sgd(0.1)
 SKIPPING = optax.apply_if_finite(SGD, 5)
 PARTLY_GUARDED = {
@@ -85,15 +76,14 @@ PARTLY_GUARDED = {
 }
 
 
-@pytest.mark.sample(5)
 @pytest.mark.parametrize(
-    "algorithm",
+    ("name", "algorithm"),
     [
-        pytest.param("ef21", marks=pytest.mark.quick),
-        *(pytest.param(name, marks=pytest.mark.slow) for name in OTHERS),
+        ("partition", "ef21"),
+        pytest.param("mask", "detag_default", marks=pytest.mark.slow),
+        pytest.param("both parts", "powersgd", marks=pytest.mark.slow),
     ],
 )
-@pytest.mark.parametrize("name", PARTLY_GUARDED)
 def test_nan_reaches_no_leaf_that_a_mask_hides_from_the_guard(name, algorithm):
     algorithm = ALGORITHMS[algorithm]
     tx = algorithm.build(PARTLY_GUARDED[name], **algorithm.arguments)

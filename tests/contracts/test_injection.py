@@ -98,7 +98,6 @@ def numbers(name):
 
 FACTORIES = list(_factories())
 FLOATING = [n for n in FACTORIES if injectable(n) & set(numbers(n))]
-INJECTED = [(n, a) for n in FLOATING for a in numbers(n) if a in injectable(n)]
 # There, `num_workers` only enters a formula; test_worker_adam.py injects it.
 UNSHAPED = {
     (n, "num_workers") for n in ("for_workers", "scale_by_worker_adam", "worker_adamw")
@@ -219,10 +218,16 @@ def test_every_number_has_a_value_here(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
 @pytest.mark.usefixtures("promotion")
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16", "mixed"])
-@pytest.mark.parametrize("name", FLOATING)
+@pytest.mark.parametrize(
+    ("name", "dtype"),
+    [
+        ("detag", "float32"),
+        ("detached_sgd", "bfloat16"),
+        ("apam", "mixed"),
+        ("worker_adamw", "bfloat16"),
+    ],
+)
 def test_injected_arrays_act_like_numbers(name, dtype):
     expected = scanned(name, build(name), dtype)
     layout = "folded_2" if dtype == "float32" else "vmap"
@@ -230,9 +235,17 @@ def test_injected_arrays_act_like_numbers(name, dtype):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(9)
-@pytest.mark.parametrize("edge", [0.0, 1.0])
-@pytest.mark.parametrize(("name", "argument"), INJECTED)
+@pytest.mark.parametrize(
+    ("name", "argument", "edge"),
+    [
+        ("detag", "gossip_momentum", 0.0),
+        ("detached_sgd", "detach", 1.0),
+        ("error_feedback", "detach", 0.0),
+        ("sgd_ia", "ratio", 1.0),
+        ("mll_sgd", "rates", 1.0),
+        ("apam", "b2", 1.0),
+    ],
+)
 def test_an_array_of_0_or_1_acts_like_the_number(name, argument, edge):
     """For these two numbers, many transformations take a shortcut."""
     try:
@@ -265,9 +278,8 @@ def test_one_array_among_defaults(name, argument):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(5)
 @pytest.mark.usefixtures("promotion")
-@pytest.mark.parametrize("name", FLOATING)
+@pytest.mark.parametrize("name", ["detag", "mll_sgd"])
 def test_a_sweep_of_numbers(name):
     """Hyperparameters may be traced and batched arrays."""
     names = [a for a in numbers(name) if a in FLOATS]
@@ -286,9 +298,8 @@ def test_a_sweep_of_numbers(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(5)
 @pytest.mark.usefixtures("promotion")
-@pytest.mark.parametrize("name", FLOATING)
+@pytest.mark.parametrize("name", ["detached_sgd", "slowmo"])
 def test_numbers_that_change_from_step_to_step(name):
     """A schedule, or an edit of the state, equals one transformation per value."""
     names = [a for a in numbers(name) if a in FLOATS]

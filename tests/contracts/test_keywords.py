@@ -51,6 +51,7 @@ def test_no_keyword_is_missing():
         assert given == {x.name for x in parameters if x.kind is x.KEYWORD_ONLY}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("call", "arguments", "keywords"), CALLS)
 def test_all_maps_agree(call, arguments, keywords, x64):
     tx = call(*arguments, **keywords)

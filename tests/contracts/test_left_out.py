@@ -1,5 +1,7 @@
 """A worker that `active` leaves out affects nobody."""
 
+import itertools
+
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -14,12 +16,14 @@ from tests.support.given_gradients import (
     registered,
     runner,
 )
-from tests.support.registry import ALGORITHMS
+from tests.support.registry import ALGORITHMS, CENTRAL
 
 ABSENT = 3
 OTHERS = np.arange(WORKERS) != ABSENT
 # Gradients that take a worker so far that the model is lost in its rounding errors.
 SPIKES = {"float32": 1e9, "bfloat16": 1e3}
+REFUSING = [name for name, x in ALGORITHMS.items() if not x.takes_active]
+FORGETTING = [name for name, x in ALGORITHMS.items() if x.forgets]
 
 
 def absent(steps):
@@ -32,11 +36,20 @@ def with_spike(gradients, spike):
     return gradients
 
 
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        *(name for name in CENTRAL if name not in REFUSING),
+        "dsgt_schedule",
+        "beer",
+        "diloco_streaming",
+        *REFUSING,
+    ],
+)
 def test_the_others_do_not_depend_on_it(name):
     """An algorithm that cannot leave a worker out raises an error."""
     run, active = registered(name), absent(STEPS)
-    if not ALGORITHMS[name].takes_active:
+    if name in REFUSING:
         with pytest.raises(ValueError, match=r"leave workers out|symmetric|negative"):
             run(noise(), active=active)
         return
@@ -55,24 +68,22 @@ def assert_returns_without_harm(run, dtype, steps, tolerance=1e-6):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", SPIKES)
-@pytest.mark.parametrize("name", [n for n, a in ALGORITHMS.items() if a.forgets])
+@pytest.mark.parametrize(("name", "dtype"), [*zip(FORGETTING, itertools.cycle(SPIKES))])
 def test_it_returns_without_harm_after_one_period(name, dtype):
     period = ALGORITHMS[name].arguments["period"]
     assert_returns_without_harm(registered(name, dtype), dtype, period)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", SPIKES)
 @pytest.mark.parametrize(
-    "options",
+    ("options", "dtype"),
     [
-        {"outer": optax.sgd(1.0)},
-        {"wire_dtype": "bfloat16"},
-        {"delay": 3},
-        {"fragments": 4, "outer": optax.sgd(1.0)},
+        ({"outer": optax.sgd(1.0)}, "bfloat16"),
+        ({"wire_dtype": "bfloat16"}, "float32"),
+        ({"delay": 3}, "bfloat16"),
+        ({"fragments": 4, "outer": optax.sgd(1.0)}, "float32"),
     ],
-    ids=lambda options: ", ".join(options),
+    ids=["outer", "wire_dtype", "delay", "fragments"],
 )
 def test_so_it_does_with_any_common_model(options, dtype):
     tx = optax.chain(optax.sgd(0.1), dj.average_parameters(period=4, **options))
@@ -88,6 +99,7 @@ def test_plain_averaging_needs_one_more_exchange(dtype):
     assert_returns_without_harm(registered("local_sgd", dtype), dtype, 8, tolerance)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", SPIKES)
 def test_a_blend_of_0_may_be_an_array(dtype):
     """`optax.inject_hyperparams` turns even the default into one."""

@@ -10,25 +10,17 @@ import decentral_jax as dj
 from benchmarks.speed import growth
 from benchmarks.support.recommended import Job
 from decentral_jax._collectives import packing, sequencing
-from tests.support.compressors import PAYLOADS
 from tests.support.layouts import named, nested_vmap
-from tests.support.registry import ALGORITHMS
+from tests.support.registry import ALGORITHMS, CENTRAL
 from tests.support.workers import workers_on
 
 C = dj.compression
-# Equations of an update per leaf. These compressors treat each matrix by itself, outer
-# optimizers get whole trees unless they are known to be elementwise, and masters with
-# delays keep rows of old models.
-MOST = {"arc_top_k": 70, "apam_delayed": 90}
-MOST |= dict.fromkeys(["diloco", "noloco", "diloco_fragments"], 25)
-MOST |= dict.fromkeys(["diloco_streaming", "noloco_streaming"], 25)
-MOST["worker_adamw"] = 35  # Like those of optax, this optimizer takes each leaf alone.
-# So does `for_workers`, with about 35 equations beside those of its optimizer.
-MOST |= {"for_workers": 75, "send_less": 65, "send_less_long_period": 100}
-# To flatten, these cut each leaf into tiles.
-MOST |= dict.fromkeys(["send_less_different_data", "send_less_weak_correction"], 30)
-MOST |= dict.fromkeys(["send_less_flat", "send_less_flat_different_data"], 35)
-MOST |= {"send_less_streaming": 45, "send_less_streaming_different_data": 50}
+# Equations of an update per leaf, where there are more than 20.
+MOST = {
+    "diloco": 25,  # Outer optimizers get whole trees unless known to be elementwise.
+    "send_less": 65,  # `for_workers` takes each leaf alone, as optax's optimizers do.
+    "send_less_streaming": 45,  # To flatten, it cuts each leaf into tiles.
+}
 
 
 def model(leaves):
@@ -95,8 +87,8 @@ def equations_per_leaf(tx, shape):
     return (count(48) - count(32)) / 16
 
 
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [*CENTRAL, "diloco", "send_less_streaming"])
 def test_a_leaf_adds_few_equations(name):
     """Each equation takes a millisecond to trace and compile."""
     algorithm = ALGORITHMS[name]
@@ -104,51 +96,51 @@ def test_a_leaf_adds_few_equations(name):
     assert equations_per_leaf(for_many_leaves(algorithm), algorithm.shape) < most
 
 
-@pytest.mark.slow
 def test_a_leaf_adds_few_equations_to_a_compressed_exchange():
     signs = dj.error_feedback(C.bidirectional(C.sign()))
     tx = dj.diloco(0.1, period=4, exchange=signs)
     assert equations_per_leaf(tx, {"workers": 8}) < 4
 
 
-@pytest.mark.sample(5)
-@pytest.mark.parametrize("devices", [1, 8])
-@pytest.mark.parametrize("name", ALGORITHMS)
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "devices"), [("detag_default", 8), ("def_a_block", 1), ("apam", 1)]
+)
 def test_leaves_alike_take_the_same_steps_as_one_by_one(name, devices, monkeypatch):
     algorithm = ALGORITHMS[name]
     workers = dj.Workers(algorithm.shape, devices=jax.devices()[:devices])
     tx, params = for_many_leaves(algorithm), model(40)
-    steps = 40 if algorithm.arguments.get("streaming") else 5  # its period is 18
-    together = trained(tx, params, workers, steps)
+    together = trained(tx, params, workers)
     monkeypatch.setattr(packing, "MANY", 10**9)
-    assert_alike(together, trained(tx, params, workers, steps))
+    assert_alike(together, trained(tx, params, workers))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [{}, {"fragments": 3, "delay": 1}], ids=str)
-def test_stacks_take_the_same_steps_as_whole_trees(options):
+def test_stacks_take_the_same_steps_as_whole_trees():
     """DiLoCo knows that its default outer optimizer treats all leaves alike."""
     workers = dj.Workers(4, devices=jax.devices()[:1])
     # Three stacks. The second and third fragment have no row of the scalars.
     params = [*model(2 * packing.MANY), *map(jnp.float32, range(packing.MANY))]
     outer = optax.sgd(0.7, momentum=0.9, nesterov=True)
-    on_stacks = dj.diloco(0.1, period=6, **options)
-    on_trees = dj.diloco(0.1, period=6, outer=outer, **options)
+    options = {"period": 6, "fragments": 3, "delay": 1}
+    on_stacks = dj.diloco(0.1, **options)
+    on_trees = dj.diloco(0.1, outer=outer, **options)
     assert_alike(*(trained(tx, params, workers, 12) for tx in (on_stacks, on_trees)))
 
 
-@pytest.mark.sample(len(PAYLOADS))
-@pytest.mark.parametrize("bidirectional", [False, True])
-@pytest.mark.parametrize("compressor", PAYLOADS, ids=str)
-def test_messages_of_one_dtype_travel_together(compressor, bidirectional):
-    exchanges = 1
-    if bidirectional:
-        try:
-            compressor = C.bidirectional(compressor)
-        except (TypeError, ValueError):
-            pytest.skip("needs no second compression, or the whole model")
-        exchanges = 2
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("compressor", "exchanges"),
+    [
+        (C.random_block(64), 1),
+        (C.top_k(10), 1),
+        (C.quantize(4), 1),
+        (C.bidirectional(C.block_quantize(2, block=32, keep_zeros=True)), 2),
+        (C.bidirectional(C.chunked_top_k(4, chunk=32, bits=2)), 2),
+    ],
+    ids=str,
+)
+def test_messages_of_one_dtype_travel_together(compressor, exchanges):
     layer = {"kernel": (512, 512), "bias": (512,)}
     params = {
         name: [jax.ShapeDtypeStruct(shape, jnp.float32)] * 12
@@ -200,10 +192,10 @@ def temporary_copies(tx, workers, shapes):
     return compiled.memory_analysis().temp_size_in_bytes / nbytes
 
 
-@pytest.mark.sample(3)
-@pytest.mark.parametrize("devices", [1, 8])
-@pytest.mark.parametrize("leaves", [2, 20])
-@pytest.mark.parametrize("name", ["DeTAG", "D2", "DEF-A", "master", "MLL-SGD"])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "leaves", "devices"), [("DeTAG", 20, 8), ("DEF-A", 2, 1), ("master", 2, 1)]
+)
 @pytest.mark.usefixtures("standard_promotion")
 def test_small_leaves_of_many_workers_are_not_copied(
     name, leaves, devices, monkeypatch

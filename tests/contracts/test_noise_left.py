@@ -149,6 +149,7 @@ CALLERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CALLERS)
 def test_the_noise_that_a_caller_tells(name):
     make, shape, noise = CALLERS[name]

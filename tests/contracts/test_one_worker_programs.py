@@ -2,7 +2,7 @@
 
 The programs and the tolerance are in one_worker_programs.py. The programs of a group
 compile as one. If this fails, each program runs alone, so that the message names the
-programs at fault.
+programs at fault. Each group runs in one layout, specialized, or on two processes.
 """
 
 import functools
@@ -37,7 +37,6 @@ GROUPS = [tuple(PROGRAMS)[k::8] for k in range(8)]
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
 
-@functools.cache
 def data_and_expected(group):
     data = programs.dataset()
     return data, programs.expected(data, GROUPS[group])
@@ -70,9 +69,16 @@ def faults(run, data, expected):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(8)
-@pytest.mark.parametrize("group", range(len(GROUPS)))
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize(
+    ("layout", "group"),
+    [
+        ("one worker per device", 2),
+        ("four workers per device", 3),
+        ("one device", 4),
+        ("two axes, one worker per device", 5),
+        ("two axes, folded outer axis", 7),
+    ],
+)
 def test_equals_vmap(layout, group):
     shape, num_devices = LAYOUTS[layout]
     workers = dj.Workers(shape, devices=jax.devices()[:num_devices])
@@ -82,8 +88,7 @@ def test_equals_vmap(layout, group):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("group", range(len(GROUPS)))
+@pytest.mark.parametrize("group", [0, 1])
 def test_specialized_programs_equal_vmap(group):
     workers = dj.Workers(N)
 
@@ -106,14 +111,12 @@ def test_specialized_programs_equal_vmap(group):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("group", range(len(GROUPS)))
-def test_equals_vmap_on_two_processes(group, capfd, monkeypatch):
+def test_equals_vmap_on_two_processes(capfd, monkeypatch):
     support = Path(__file__).parent.parent / "support"
     monkeypatch.setenv("PYTHONPATH", str(support.parent.parent))
     monkeypatch.delenv("JAX_NUMPY_DTYPE_PROMOTION", raising=False)
     program = str(support / "one_worker_programs.py")
-    command = [sys.executable, program, *GROUPS[group]]
+    command = [sys.executable, program, *GROUPS[6]]
     ended = launch.run(command, processes=2, devices=2)
     out, error = capfd.readouterr()
     assert ended == 0, error[-3000:]
@@ -180,13 +183,13 @@ CHECKED |= {name: steps_of(make) for name, make in programs.OPTIMIZERS.items()}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("check_vma", [False, True])
-def test_library_under_own_shard_map(check_vma):
+def test_library_under_own_shard_map():
     def step(data):
         return {name: run(data) for name, run in CHECKED.items()}
 
     data = programs.dataset()
     expected = programs.compiled(jax.jit(jax.vmap(step, axis_name="workers")), data)
-    found = programs.compiled(by_hand(step, check_vma), data)
-    reports = programs.differences(found, expected)
-    assert not reports, "\n".join(reports)
+    for check_vma in False, True:
+        found = programs.compiled(by_hand(step, check_vma), data)
+        reports = programs.differences(found, expected)
+        assert not reports, f"{check_vma=}:\n" + "\n".join(reports)

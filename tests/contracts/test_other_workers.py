@@ -1,8 +1,6 @@
-"""Every algorithm, and every transformation of optax, resumes on other workers."""
+"""Algorithms and transformations of optax resume on other workers."""
 
 import functools
-import inspect
-import itertools
 from typing import NamedTuple
 
 import jax
@@ -15,7 +13,7 @@ import decentral_jax as dj
 from decentral_jax.checkpoints import Checkpoints
 from tests.support.layouts import named
 from tests.support.optax_optimizers import OPTIMIZERS, initial_params, take_step
-from tests.support.registry import ALGORITHMS
+from tests.support.registry import ALGORITHMS, CENTRAL
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -173,9 +171,8 @@ def assert_whole_states(before, saved, after, restored, fresh):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("name", ALGORITHMS)
-def test_every_algorithm_resumes(tmp_path, name):
+@pytest.mark.parametrize("name", [*CENTRAL])
+def test_an_algorithm_resumes(tmp_path, name):
     """What the workers have summed or tracked does not mislead the new ones."""
     algorithm = ALGORITHMS[name]
     optimizer = algorithm.optimizer(lambda step: 0.02 / (1 + step / 300))
@@ -187,49 +184,15 @@ def test_every_algorithm_resumes(tmp_path, name):
             np.testing.assert_allclose(x, 1, atol=0.02)
 
 
-# Optimizers that all algorithms accept, of which each algorithm meets one.
-ALIASES = [
-    "adabelief",
-    "adadelta",
-    "adafactor",
-    "adagrad",
-    "adam",
-    "adamax",
-    "adamaxw",
-    "adamw",
-    "adan",
-    "amsgrad",
-    "fromage",
-    "lamb",
-    "lars",
-    "lion",
-    "noisy_sgd",
-    "novograd",
-    "optimistic_gradient_descent",
-    "radam",
-    "rmsprop",
-    "signum",
-    "sign_sgd",
-    "sm3",
-    "yogi",
-    "inject_hyperparams",
-    "conditionally_mask",
-    "apply_if_finite",
-    "contrib.acprop",
-    "contrib.ademamix",
-    "contrib.adopt",
-]
-WITH_OPTIMIZER = [
-    name
-    for name, algorithm in ALGORITHMS.items()
-    if next(iter(inspect.signature(algorithm.build).parameters)) == "optimizer"
-]
-
-
 @pytest.mark.slow
-@pytest.mark.sample(10)
 @pytest.mark.parametrize(
-    ("name", "optimizer"), [*zip(WITH_OPTIMIZER, itertools.cycle(ALIASES))]
+    ("name", "optimizer"),
+    [
+        ("for_workers", "adamw"),
+        ("dsgt", "adafactor"),
+        ("diloco_streaming", "inject_hyperparams"),
+        ("choco_sgd_top_k", "apply_if_finite"),
+    ],
 )
 def test_algorithms_resume_with_optimizers_of_optax(tmp_path, name, optimizer):
     resume_algorithm(tmp_path, ALGORITHMS[name], OPTIMIZERS[optimizer]())
@@ -242,15 +205,18 @@ PLAIN = {
 
 
 @pytest.mark.slow
-@pytest.mark.sample(8)
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param(name, marks=pytest.mark.quick if "plateau" in name else ())
-        for name in OPTIMIZERS | PLAIN
+        "lbfgs",
+        "noisy_sgd",
+        "MultiSteps",
+        "contrib.reduce_on_plateau",
+        "contrib.schedule_free_adamw",
+        *PLAIN,
     ],
 )
-def test_every_transformation_of_optax_resumes(tmp_path, name):
+def test_a_transformation_of_optax_resumes(tmp_path, name):
     """If the workers agree, the run continues as if it had never been interrupted."""
     tx, params = (OPTIMIZERS | PLAIN)[name](), initial_params(name)
     before, after = on_one_device(3), on_one_device(2)

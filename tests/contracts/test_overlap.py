@@ -106,7 +106,6 @@ def carried(x, y):
     return lax.scan(body, (x, y), length=2)[0][1]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("fn", "expected"),
     [

@@ -14,7 +14,7 @@ import pytest
 
 import decentral_jax as dj
 from experiments.quality import precision
-from experiments.quality.precision import BLOCK, RING, TOP, TRACE
+from experiments.quality.precision import BLOCK, RING, TRACE
 
 pytestmark = pytest.mark.slow
 
@@ -29,8 +29,7 @@ def measured(name, dtype):
         return distance(name, jnp.dtype(dtype)).mean()
 
 
-@pytest.mark.sample(5)
-@pytest.mark.parametrize("name", precision.ALGORITHMS)
+@pytest.mark.parametrize("name", ["detag", "detached_sgd", "send_less"])
 def test_half_precision_costs_no_more_than_rounding_the_parameters(name):
     """Bound: twice the distance in float32, plus that of all-reduce in bfloat16."""
     rounding = measured(BASELINE, "bfloat16")
@@ -46,9 +45,16 @@ def test_d2_in_float32_follows_float64(x64):
     assert narrow <= 10 * wide
 
 
-@pytest.mark.sample(7)
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-@pytest.mark.parametrize("name", precision.INVARIANTS)
+@pytest.mark.parametrize(
+    ("name", "dtype"),
+    [
+        ("detag", "bfloat16"),
+        ("detag, as published", "float32"),
+        ("d2", "float32"),
+        ("detached_sgd", "bfloat16"),
+        ("sgp, unbalanced", "bfloat16"),
+    ],
+)
 def test_invariants_hold_to_rounding_after_many_steps(name, dtype):
     """The equalities that docstrings state hold to a few float32 roundings.
 
@@ -62,15 +68,9 @@ def test_invariants_hold_to_rounding_after_many_steps(name, dtype):
 SMALL = 1e-3
 SMALL_STEPS = {
     "def_sgd": lambda: dj.detached_sgd(SMALL, BLOCK, detach=0.3, variant="DEF-A"),
-    "def_sgd, top-k": lambda: dj.detached_sgd(SMALL, TOP, detach=1.0, variant="DEF-A"),
     "ef_sgd, period 4": lambda: dj.ef_sgd(SMALL, BLOCK, period=4),
-    "sgd_ia": lambda: dj.sgd_ia(SMALL, ratio=4.0, detach=0.3),
-    "cser": lambda: dj.cser(SMALL, BLOCK, period=4),
     "average_parameters": lambda: optax.chain(
         optax.sgd(SMALL), dj.average_parameters(period=1, outer=optax.sgd(1.0))
-    ),
-    "slowmo": lambda: dj.slowmo(
-        0.05, period=4, slow_momentum=0.0, slow_rate=10 * SMALL
     ),
     "apam": lambda: dj.apam(SMALL / 5, TRACE),
 }

@@ -11,7 +11,7 @@ import pytest
 
 import decentral_jax as dj
 from tests.support.layouts import named, nested_vmap
-from tests.support.registry import ALGORITHMS
+from tests.support.registry import ALGORITHMS, CENTRAL
 
 PARAMS = np.linspace(1, 2, 16, dtype="float32").reshape(2, 8)
 STEPS = 12
@@ -39,7 +39,17 @@ def pruning_sgd(calls):
     return optax.GradientTransformation(init, update)
 
 
-@pytest.mark.parametrize("name", PLACES)
+@pytest.mark.parametrize(
+    "name",
+    [
+        *(name for name in CENTRAL if name in PLACES),
+        "defacto",
+        "ef21",
+        "scaffold",
+        "ringmaster",
+        "outer",
+    ],
+)
 def test_an_optimizer_may_use_numpy_and_runs_only_in_real_steps(name, monkeypatch):
     build, shape = PLACES[name]
     calls = []

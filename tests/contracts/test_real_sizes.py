@@ -79,8 +79,9 @@ def test_the_others_take_it_or_name_a_remedy(name):
     assert not found
 
 
-@pytest.mark.parametrize("shape", [(6, 8), (47,), (2, 3, 7)], ids=str)
-@pytest.mark.parametrize("ratio", [1, 1.5, 4])
+@pytest.mark.parametrize(
+    ("shape", "ratio"), [((6, 8), 1), ((47,), 1.5), ((2, 3, 7), 4)], ids=str
+)
 def test_the_block_of_a_huge_leaf_is_made_of_runs(shape, ratio, monkeypatch):
     monkeypatch.setattr(_selection, "HUGE", 40)
     monkeypatch.setattr(_selection, "RUN", 4)
@@ -128,6 +129,7 @@ def test_a_call_on_a_ring_needs_no_matrix(name):
     assert CALLS[name].make(Job(workers=10**6))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"rounds": 4}, {"local_steps": 2}], ids=str)
 def test_detag_on_a_ring_needs_no_matrix(options):
     """Without options, it would try each of a million rounds for each worker."""
@@ -156,9 +158,10 @@ def test_d_grab_grows_with_the_workers(size):
     assert costs(4000) < 12 * costs(400)
 
 
-@pytest.mark.sample(2)
-@pytest.mark.parametrize("num_devices", [1, 2, 4])
-@pytest.mark.parametrize("name", ["d_grab", "kernel_halving"])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "num_devices"), [("d_grab", 2), ("kernel_halving", 1)]
+)
 def test_orders_of_more_workers_than_parameters(name, num_devices):
     """Zeros for further parameters change neither the order nor the running sum."""
     n, size = 24, 5
@@ -180,6 +183,7 @@ def test_orders_of_more_workers_than_parameters(name, num_devices):
     jax.tree.map(close, run(grads), run(padded))
 
 
+@pytest.mark.slow
 def test_joining_leaves_for_a_gpu_changes_no_result(monkeypatch):
     workers, rng = dj.Workers(2), np.random.default_rng(0)
     # Two leaves consist of whole blocks, and one does not.
@@ -204,8 +208,9 @@ def test_joining_leaves_for_a_gpu_changes_no_result(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("specialize", [False, True])
-@pytest.mark.parametrize("name", ["DeTAG", "DEF-A", "MLL-SGD"])
+@pytest.mark.parametrize(
+    ("name", "specialize"), [("DeTAG", False), ("DEF-A", False), ("MLL-SGD", True)]
+)
 def test_the_program_for_gpus_has_the_results_of_that_for_cpus(
     name, specialize, monkeypatch
 ):
@@ -229,9 +234,9 @@ def test_the_program_for_gpus_has_the_results_of_that_for_cpus(
     jax.tree.map(close, run(), expected)
 
 
-@pytest.mark.parametrize("name", ["DeTAG", "D2"])
-def test_leaves_that_are_mixed_in_turn_get_the_same_results(name, monkeypatch):
-    call, workers, rng = CALLS[name], dj.Workers(4), np.random.default_rng(0)
+@pytest.mark.slow
+def test_leaves_that_are_mixed_in_turn_get_the_same_results(monkeypatch):
+    call, workers, rng = CALLS["DeTAG"], dj.Workers(4), np.random.default_rng(0)
     start = [rng.normal(size=size).astype("float32") for size in (64, 3, 256, 128, 2)]
     numbers = rng.normal(size=(4, 4, 1)).astype("float32")
 

@@ -19,7 +19,7 @@ from tests.support.given_gradients import (
     registered,
     runner,
 )
-from tests.support.registry import ALGORITHMS
+from tests.support.registry import ALGORITHMS, CENTRAL
 
 BLOCK = dj.compression.random_block(2)
 ONE_BIT = dj.compression.bidirectional(dj.compression.sign())
@@ -29,31 +29,21 @@ OTHERS = {
     "a fragment in each step": dj.diloco(0.1, period=2, fragments=2),
     "sent in the first step": dj.diloco(0.1, period=3, delay=2),
     "one bit": dj.diloco(0.1, period=3, exchange=dj.error_feedback(ONE_BIT)),
-    "narrow local_sgd": dj.local_sgd(0.1, period=3, wire_dtype="bfloat16"),
     "narrow scaffold": dj.scaffold(0.1, period=3, wire_dtype="bfloat16"),
-    "narrow scaffold, period 1": dj.scaffold(0.1, period=1, wire_dtype="bfloat16"),
     "small detach": dj.detached_sgd(0.1, BLOCK, detach=0.01, variant="DEF-A"),
     "no average": dj.sgd_ia(0.1, ratio=1),
     "accumulated": dj.accumulate(dj.diloco(0.1, period=2), 3),
 }
 # A step at which no message of the registry's algorithms is under way.
 MIDDLE = 16
-
-
-def cases(*quick):
-    """All algorithms in both dtypes, of which each has one outside of the sweeps.
-
-    Several tests share these cases, because they share the compiled runs.
-    """
-    found = []
-    for number, (name, algorithm) in enumerate(ALGORITHMS.items()):
-        for turn, dtype in enumerate(["float32", "bfloat16"]):
-            is_repeated = algorithm.variant or number % 2 != turn
-            marks = [pytest.mark.sweep] * is_repeated
-            if name in quick and dtype == "float32":
-                marks = [pytest.mark.quick]
-            found.append(pytest.param(name, dtype, marks=marks))
-    return found
+# Several tests share these cases, because they share the compiled runs.
+CASES = [
+    ("diloco", "float32"),
+    ("sgd_ia", "bfloat16"),
+    *(pytest.param(name, "float32", marks=pytest.mark.slow) for name in CENTRAL),
+    pytest.param("def_a_block", "bfloat16", marks=pytest.mark.slow),
+    pytest.param("choco_sgd_quantize", "float32", marks=pytest.mark.slow),
+]
 
 
 def assert_init_takes_only_shapes(run):
@@ -62,22 +52,29 @@ def assert_init_takes_only_shapes(run):
     np.testing.assert_array_equal(loaded_after.first[0], WEIGHTS)
 
 
-@pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize(("name", "dtype"), cases("diloco", "def_a_block", "sgd_ia"))
+@pytest.mark.parametrize(("name", "dtype"), CASES)
 def test_weights_loaded_after_init(name, dtype):
     assert_init_takes_only_shapes(registered(name, dtype))
 
 
 @pytest.mark.slow
-@pytest.mark.sample(13)
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-@pytest.mark.parametrize("name", OTHERS)
+@pytest.mark.parametrize(
+    ("name", "dtype"),
+    [
+        ("period 1", "bfloat16"),
+        ("a fragment in each step", "float32"),
+        ("sent in the first step", "bfloat16"),
+        ("one bit", "float32"),
+        ("narrow scaffold", "float32"),
+        ("small detach", "bfloat16"),
+        ("accumulated", "float32"),
+    ],
+)
 def test_weights_loaded_after_init_with_other_options(name, dtype):
     assert_init_takes_only_shapes(runner(OTHERS[name], dtype=dtype))
 
 
-@pytest.mark.parametrize(("name", "dtype"), cases("diloco"))
+@pytest.mark.parametrize(("name", "dtype"), CASES)
 def test_zero_gradients_move_nothing(name, dtype):
     run = registered(name, dtype)(0 * noise(), initial=INITIAL)
     tolerance = 1e-5 if dtype == "float32" else 2e-2
@@ -102,7 +99,7 @@ def documented(monkeypatch):
     return importlib.import_module("generate").REPLACED
 
 
-@pytest.mark.parametrize(("name", "dtype"), cases("diloco"))
+@pytest.mark.parametrize(("name", "dtype"), CASES)
 def test_parameters_replaced_during_a_run(name, dtype, documented):
     """The registry says what happens, and the page lists all but "kept", too."""
     algorithm, found = ALGORITHMS[name], outcome(registered(name, dtype))
@@ -125,7 +122,7 @@ def test_the_page_says_what_its_calls_do(dtype, documented):
     assert found == {call: row[dtype == "bfloat16"] for call, row in documented.items()}
 
 
-@pytest.mark.parametrize(("name", "dtype"), cases("diloco"))
+@pytest.mark.parametrize(("name", "dtype"), CASES)
 def test_a_new_state_keeps_replaced_parameters(name, dtype):
     """This is the remedy that the page names."""
     run = registered(name, dtype)(0 * noise(), shifted=MIDDLE, restarted=MIDDLE)

@@ -6,25 +6,32 @@ import numpy as np
 import pytest
 
 from tests.support.layouts import LAYOUTS, named
-from tests.support.registry import ALGORITHMS
+from tests.support.registry import ALGORITHMS, CENTRAL
 from tests.support.trajectories import expected, problem, schedule, trajectory
 
 # test_common.py covers one device: it compares one device with eight.
 COMPARED_LAYOUTS = [layout for layout in LAYOUTS if layout != "one_device"]
+# tests/breaks.toml names these cases, so a new algorithm must not shift their turns.
+FIXED = {
+    "defacto_tree": "vmap",
+    "trimmed_gossip": "folded_2",
+    "ef21": "pmap",
+    "powersgd": "folded_2",
+}
 
 
 def cases():
-    """All layouts of each algorithm. The default run has one, and few variants."""
-    constructors = {x.build for x in ALGORITHMS.values() if not x.variant}
+    """The central algorithms run in all layouts, which the others take in turns."""
     for number, (name, algorithm) in enumerate(ALGORITHMS.items()):
-        layouts = ["folded_2"] if algorithm.variant else COMPARED_LAYOUTS
-        is_repeated = algorithm.variant and algorithm.build in constructors
-        for i, layout in enumerate(layouts):
-            has_turn = i == number % len(layouts) and not is_repeated
-            yield pytest.param(name, layout, marks=[pytest.mark.quick] * has_turn)
+        if name in CENTRAL:
+            yield from ((name, layout) for layout in COMPARED_LAYOUTS)
+        elif algorithm.variant:
+            yield name, "folded_2"
+        else:
+            in_turn = COMPARED_LAYOUTS[number % len(COMPARED_LAYOUTS)]
+            yield name, FIXED.get(name, in_turn)
 
 
-@pytest.mark.sample(120)
 @pytest.mark.parametrize(("name", "layout"), list(cases()))
 def test_equals_reference_in_float64(name, layout, x64):
     algorithm = ALGORITHMS[name]
@@ -36,7 +43,9 @@ def test_equals_reference_in_float64(name, layout, x64):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize(
+    "name", [*CENTRAL, "detag_local_steps", "diloco", "send_less_streaming"]
+)
 def test_equals_reference_in_float32(name):
     algorithm = ALGORITHMS[name]
     run = trajectory(algorithm.make(schedule), tuple(named(algorithm.shape)))

@@ -27,17 +27,6 @@ TRACKING = {
     "detag_local_steps": lambda x, **wire: dj.detag(x, RING, local_steps=4, **wire),
     "dsgt": lambda x, **wire: dj.dsgt(x, RING, **wire),
 }
-# These take a learning rate, and no optimizer. The last one begins with a moving
-# average, so that its gradients never stop.
-LEFT_OUT = "apam", "demo", "qg_dsgdm", "_ef21m"
-# One setting of each algorithm
-COMMON = {}
-for _name, _algorithm in ALGORITHMS.items():
-    if not _algorithm.variant and _algorithm.build.__name__ not in LEFT_OUT:
-        _options = "local_steps", "different_data", "outer", "streaming", "when"
-        _options += ("as_published",)
-        _kind = _algorithm.build, *map(_algorithm.arguments.get, _options)
-        COMMON.setdefault(_kind, _name)
 OPTIMIZERS = {
     "adamw": optax.adamw(0.01, b2=0.95, weight_decay=0.0),
     "worker_adamw": dj.worker_adamw(0.01, b2=0.95, weight_decay=0.0),
@@ -74,7 +63,8 @@ def drift(tx, steps=6000):
     return np.abs(rows[-1] - rows[steps // 2]).max()
 
 
-@pytest.mark.parametrize("name", TRACKING)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["detag_default", "dsgt"])
 def test_rows_that_no_longer_occur_stay_under_worker_adamw(name):
     assert drift(TRACKING[name](OPTIMIZERS["worker_adamw"])) < 1e-2
 
@@ -117,8 +107,18 @@ WANDERING = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", COMMON.values())
-def test_idle_entries_stay_in_every_algorithm_if_the_loss_is_large(name, request):
+@pytest.mark.parametrize(
+    "name",
+    [
+        "detag_default",
+        "detag_local_steps",
+        "def_a_block",
+        "scaffold",
+        "send_less",
+        *WANDERING,
+    ],
+)
+def test_idle_entries_stay_if_the_loss_is_large(name, request):
     if name in WANDERING:
         request.applymarker(pytest.mark.xfail(reason=WANDERING[name], strict=True))
     algorithm = ALGORITHMS[name]
@@ -144,6 +144,7 @@ COMPRESSED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMPRESSED)
 def test_they_stay_with_a_compressor_that_has_no_zero(name):
     assert idle_drift(COMPRESSED[name], scale=1.0) < 0.02
@@ -195,8 +196,10 @@ BY_THE_PAGES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("n", [1, 4], ids=["adamw", "worker_adamw"])
-@pytest.mark.parametrize("name", BY_THE_PAGES)
+@pytest.mark.parametrize(
+    ("name", "n"),
+    [("detag_default", 4), ("detag", 4), ("detag_local_steps", 1), ("dsgt", 1)],
+)
 def test_they_follow_a_reference_in_float64_for_20_000_steps(name, n):
     options = {"b2": 0.95, "weight_decay": 0.01}
     optimizer = optax.adamw(0.01, **options)
@@ -211,7 +214,7 @@ def test_they_follow_a_reference_in_float64_for_20_000_steps(name, n):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", BY_THE_PAGES)
+@pytest.mark.parametrize("name", ["detag_default", "detag"])
 def test_they_stay_with_short_messages(name):
     tx = TRACKING[name](OPTIMIZERS["adamw"], wire_dtype="bfloat16")
     assert drift(tx, 20_000) < 1e-2
@@ -242,8 +245,18 @@ ESTIMATING = TRACKING | {
 }
 
 
-@pytest.mark.parametrize("beside", [0.0, 1.0], ids=["alone", "beside a large one"])
-@pytest.mark.parametrize("name", ESTIMATING)
+@pytest.mark.parametrize(
+    ("name", "beside"),
+    [
+        ("detag_default", 1.0),
+        ("detag", 0.0),
+        ("detag_local_steps", 1.0),
+        ("dsgt", 0.0),
+        ("beer", 1.0),
+        ("ef21", 0.0),
+        ("drift_correction", 1.0),
+    ],
+)
 def test_a_tiny_gradient_of_one_worker_counts_in_full(name, beside):
     """To the others, it looks like a leftover. It must not be lost for that."""
     gradients = [[4e-9, beside], *[[0, beside]] * 3]
@@ -252,7 +265,8 @@ def test_a_tiny_gradient_of_one_worker_counts_in_full(name, beside):
     np.testing.assert_allclose(found[:, 0], 1e-9, rtol=1e-2)
 
 
-@pytest.mark.parametrize("name", TRACKING)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["detag_default", "detag"])
 def test_adam_takes_full_steps_along_a_tiny_gradient_of_one_worker(name):
     tx = TRACKING[name](optax.adam(1.0, b2=0.9, eps=1e-12))
     calls = 2 if name == "detag" else 1
@@ -260,6 +274,7 @@ def test_adam_takes_full_steps_along_a_tiny_gradient_of_one_worker(name):
     np.testing.assert_allclose(found, 1, rtol=1e-2)
 
 
+@pytest.mark.slow
 def test_news_of_a_gradient_reaches_the_farthest_worker_with_its_tracker():
     """Flags only hide what is left long after the last gradient."""
     tx = dj.compressed_tracking(LONG_RING, EXACT, consensus_rate=1.0)

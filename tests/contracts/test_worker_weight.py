@@ -1,5 +1,7 @@
 """Every algorithm weighs each batch by `worker_weight`, or refuses that argument."""
 
+import itertools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -16,8 +18,9 @@ pytestmark = pytest.mark.usefixtures("standard_promotion")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer", OPTIMIZERS)
-@pytest.mark.parametrize("name", ENTRANTS)
+@pytest.mark.parametrize(
+    ("name", "optimizer"), [*zip(ENTRANTS, itertools.cycle(OPTIMIZERS))]
+)
 def test_the_papers_and_send_less_find_the_weighted_optimum(name, optimizer):
     entrant = ENTRANTS[name]
     assert weighted_task.distance(entrant, optimizer) < entrant.tolerance
@@ -75,6 +78,7 @@ def test_an_algorithm_weighs_or_refuses(name):
     assert not np.allclose(run(grads, weights * (5 + grads)), found, rtol=1e-3, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["DEF-A", "MLL-SGD", "local_sgd", "send_less"])
 def test_equal_weights_change_nothing(name):
     entrant = ENTRANTS[name]
@@ -85,7 +89,9 @@ def test_equal_weights_change_nothing(name):
     np.testing.assert_allclose(weighted, plain, atol=1e-5)
 
 
-@pytest.mark.parametrize("name", [x for x in ENTRANTS if not ENTRANTS[x].examples])
+@pytest.mark.parametrize(
+    "name", ["DeTAG", "DeTAG, as published", "DEF-A", "APAM", "MLL-SGD", "send_less"]
+)
 def test_unequal_weights_pass_the_checks_of_spmd(name):
     entrant = ENTRANTS[name]
     tx, workers = entrant.make(optax.sgd(0.1)), dj.Workers(entrant.shape)

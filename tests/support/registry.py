@@ -88,8 +88,6 @@ class Algorithm(NamedTuple):
     # Whether its state has arrays for a device's parts that no spec can cut from those
     # of the whole model, so that `init` must run inside a map with a model axis
     needs_init_of_parts: bool = False
-    # Why a training has no derivative, or None if it has one almost everywhere
-    no_derivative: str | None = None
 
     def optimizer(self, learning_rate, inject=lambda make: make):
         """Each worker's optimizer, from a rate or a schedule over calls of `update`."""
@@ -1055,11 +1053,6 @@ _mark(
     *(name for name, x in ALGORITHMS.items() if x.arguments.get("fragments", 1) > 1),
     *("demo", "powersgd", "stream_changes"),
     sees_arrays=True,
-)
-_mark(
-    *("send_less_streaming", "send_less_streaming_different_data"),
-    *("send_less_flat", "send_less_flat_different_data", "stream_changes"),
-    no_derivative="its levels are rounded to bfloat16, so the exchange is a staircase",
 )
 _mark("powersgd", "ringleader", needs_init_of_parts=True)
 
