@@ -22,7 +22,7 @@ from flax import nnx
 
 import decentral_jax as dj
 from decentral_jax import launch
-from decentral_jax.checkpoints import Checkpoints, _bucket, _files, migrate
+from decentral_jax.checkpoints import Checkpoints, _bucket, _files, load_model, migrate
 from decentral_jax.checkpoints._files import DIGESTS, NOTES
 from decentral_jax.checkpoints._folder import Folder
 from tests.support.checkpoint_states import another_job
@@ -304,6 +304,17 @@ def test_a_state_to_migrate_differs():
     np.testing.assert_array_equal(state.trace, ONES)
 
 
+def test_a_state_of_the_published_detag():
+    def state(**options):
+        tx = dj.detag(0.1, dj.topology.ring(4), **options)
+        return tx.init(ONES[0])
+
+    saved = optax.tree.set(state(as_published=True), count=jnp.int32(7))
+    with error_with("pass as_published=True to dj.detag"):
+        migrate(saved, state())
+    assert optax.tree.get(migrate(saved, state(as_published=True)), "count") == 7
+
+
 def test_statistics_of_devices_without_their_parameter():
     params = {"w": jnp.ones((4, 6))}
     like = optax.scale_by_factored_rms(min_dim_size_to_factor=2).init(params)
@@ -484,6 +495,65 @@ def test_integers_differ(tmp_path):
         with error_with("whole numbers in its range, such as old.max(0)"):
             tokens(integers)
     assert tokens(lambda path, old: old.max(0)) == [90, 90]
+
+
+def save_hidden_model(folder, arrange=lambda *trees: trees):
+    """Saves parameters of 1, and an optimizer state that hides a model of 5."""
+    params = {"w": jnp.ones(3)}
+    save(folder, TWO, *TWO.replicate(arrange(params, TX.init({"w": 5 * params["w"]}))))
+
+
+def test_load_model_gets_another_folder_or_model(tmp_path):
+    save_hidden_model(tmp_path / "run")
+    with error_with("pass the folder that you gave to dj.checkpoints.Checkpoints"):
+        load_model(tmp_path)
+    with error_with("pass one model without worker axes, or leave like out"):
+        load_model(tmp_path / "run", {"w": ONES})
+    for like in {"w": ONES[0]}, None:
+        assert (load_model(tmp_path / "run", like)["w"] == 5).all()
+
+
+def test_load_model_needs_the_parts(tmp_path):
+    save_hidden_model(tmp_path, lambda params, opt_state: (params, params, opt_state))
+    with error_with("does not show one model with one optimizer"):
+        load_model(tmp_path)
+    with error_with("parts must be a function"):
+        load_model(tmp_path, parts=(0, 2))
+    with error_with("parts must return two parts of its argument"):
+        load_model(tmp_path, parts=lambda state: state[0])
+    hidden = load_model(tmp_path, parts=lambda state: (state[0], state[2]))
+    mean = load_model(tmp_path, parts=lambda state: (state[0], None))
+    assert (hidden["w"] == 5).all()
+    assert (mean["w"] == 1).all()
+
+
+def test_the_parts_of_load_model_name_a_wrong_attribute(tmp_path):
+    save(tmp_path, TWO, *TWO.replicate(model_and_optimizer(5.0)))
+    with error_with("the saved object has no arrays under"):
+        load_model(tmp_path, parts=lambda state: (state[0], state[1].state))
+    found = load_model(tmp_path, parts=lambda state: (state[0], state[1].opt_state))
+    assert found["bias"] == 5
+
+
+def test_load_model_finds_no_classes(tmp_path):
+    graph, state = nnx.split(TWO.replicate(model_and_optimizer(5.0)))
+    save(tmp_path, TWO, graph, state)
+    with error_with("restore it with Checkpoints.restore and the optimizer of its run"):
+        load_model(tmp_path)
+    model, optimizer = nnx.merge(*restore(tmp_path, TWO, graph, state).state)
+    assert TWO.model(optimizer, model).bias[...] == 5
+
+
+def test_load_model_finds_tied_layers(tmp_path):
+    def tied(bias):
+        layer = linear_layer(1, 1, bias_init=nnx.initializers.constant(bias))
+        return nnx.Sequential(layer, layer)
+
+    optimizer = nnx.Optimizer(tied(5.0), TX, wrt=nnx.Param)
+    save(tmp_path, TWO, *TWO.replicate((tied(0.0), optimizer)))
+    with error_with("pass a new nnx module as like"):
+        load_model(tmp_path)
+    assert load_model(tmp_path, tied(0.0)).layers[1].bias[...] == 5
 
 
 # Arguments: a folder, and the mistake of process 1.
