@@ -55,7 +55,6 @@ def test_a_url_that_has_become_a_path_is_refused(url):
             Folder(path, keep=2)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("name", ["try#1", "try?1"])
 def test_a_url_that_orbax_would_cut_is_refused(name, bucket):
     """The arrays there may be those of any run and step."""

@@ -2,7 +2,6 @@
 
 import collections
 import dataclasses
-import itertools
 import os
 
 import chex
@@ -85,6 +84,7 @@ CONTAINERS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "int8"])
 @pytest.mark.parametrize("container", CONTAINERS)
 def test_a_renamed_field_is_refused(tmp_path, container, dtype):
@@ -144,6 +144,7 @@ SETTINGS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["added", "removed"])
 @pytest.mark.parametrize("setting", SETTINGS)
 @pytest.mark.parametrize("container", ["train state", "dataclass", "equinox", "nnx"])
@@ -192,6 +193,7 @@ def test_a_state_that_training_widens_is_restored_after_one_step(tmp_path):
         chex.assert_trees_all_equal(checkpoints.restore(template).state, saved)
 
 
+@pytest.mark.slow
 def test_another_equinox_model_is_refused(tmp_path):
     eqx, workers = pytest.importorskip("equinox"), on_one_device(2)
     key = jax.random.key(0)
@@ -248,9 +250,17 @@ ARRANGEMENTS = {
 
 
 @pytest.mark.slow
-@pytest.mark.sample(11)
 @pytest.mark.parametrize(
-    ("algorithm", "arrangement"), [*itertools.product(ALGORITHMS, ARRANGEMENTS)]
+    ("algorithm", "arrangement"),
+    [
+        ("a hidden model", "named model"),
+        ("a hidden model", "other names"),
+        ("a common model", "documented order"),
+        ("a common model", "average first"),
+        ("a copy in optax", "optimizer last"),
+        ("no copy", "other names"),
+        ("no copy", "average first"),
+    ],
 )
 def test_other_workers_continue_the_trained_model(tmp_path, algorithm, arrangement):
     keys, is_clear = ARRANGEMENTS[arrangement]
@@ -293,6 +303,7 @@ def test_a_teacher_of_another_width_needs_no_choice(tmp_path):
         np.testing.assert_array_equal(x, y)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["one device", "two axes", "host"])
 def test_frozen_weights_are_stored_once_without_a_mesh(tmp_path, where):
     workers = on_one_device({"hub": 2, "worker": 4} if where == "two axes" else 8)

@@ -74,15 +74,7 @@ def check_damaged(folder, expected):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(
-            name, marks=pytest.mark.quick if name in ("{}", "no state") else ()
-        )
-        for name in DAMAGE
-    ],
-)
+@pytest.mark.parametrize("name", DAMAGE)
 def test_a_damaged_checkpoint_is_not_used(tmp_path, whole, name, caplog):
     shutil.copytree(whole, tmp_path / "damaged")
     DAMAGE[name](tmp_path / "damaged")
@@ -90,6 +82,7 @@ def test_a_damaged_checkpoint_is_not_used(tmp_path, whole, name, caplog):
     assert "2 is skipped" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HARMLESS)
 def test_foreign_files_are_harmless(tmp_path, whole, name):
     shutil.copytree(whole, tmp_path / "harmless")

@@ -182,9 +182,13 @@ def assert_same_leaves(found, expected):
 
 
 WAYS = [
-    *itertools.product(
-        ["arrays", "linen", "nnx"], ["restore", "flax", "orbax", "pickle"]
-    ),
+    ("arrays", "restore"),
+    ("arrays", "flax"),
+    ("linen", "restore"),
+    ("linen", "orbax"),
+    ("nnx", "restore"),
+    ("nnx", "flax"),
+    ("nnx", "pickle"),
     ("nnx.split", "restore"),
     ("arrays", "abstract"),
 ]
@@ -202,8 +206,15 @@ def test_each_array_finds_its_place(change, form, way, tmp_path, caplog):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("form", ["linen", "nnx"])
-@pytest.mark.parametrize("change", ["adaptive", "different data", "streaming", "mean"])
+@pytest.mark.parametrize(
+    ("change", "form"),
+    [
+        ("adaptive", "linen"),
+        ("different data", "nnx"),
+        ("streaming", "linen"),
+        ("mean", "nnx"),
+    ],
+)
 def test_other_workers_get_the_moments_and_the_schedule(change, form, tmp_path):
     before, after, convert = CHANGES[change]
     old = numbered(workers_of(2).replicate(start(before, form)))

@@ -83,7 +83,8 @@ OPTIMIZERS = {
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param("DEF-A", marks=pytest.mark.quick), *[*OPTIMIZERS][1:]]
+    "name",
+    ["DEF-A", *(pytest.param(x, marks=pytest.mark.slow) for x in [*OPTIMIZERS][1:])],
 )
 def test_parameters_and_their_optimizer_state(tmp_path, name):
     trees = PARAMS, OPTIMIZERS[name]().init(PARAMS), jax.random.key(0)

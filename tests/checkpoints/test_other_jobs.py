@@ -56,6 +56,7 @@ def test_the_engine_of_another_process_is_refused(tmp_path, monkeypatch):
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_objects_of_one_process_do_not_block_each_other(tmp_path):
     """In a notebook, the object of an earlier cell is still there."""
     first, second = (Checkpoints(tmp_path, WORKERS) for _ in range(2))

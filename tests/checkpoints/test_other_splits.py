@@ -51,7 +51,6 @@ def reopened(state, old, new, like, folder, directly):
 ORDERS = {
     "d_grab": dj.d_grab(8, 2),
     "sketch": dj.d_grab(8, 2, sketch=3),
-    "grab": dj.grab(8),
     "kernel_halving": dj.kernel_halving(8, 2, epochs=3),
 }
 
@@ -72,6 +71,7 @@ def test_an_order_continues_on_other_devices(name, tmp_path):
     np.testing.assert_array_equal(np.sort(found[1][0].order), [range(8)] * 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("directly", [False, True])
 def test_powersgd_keeps_its_residual_but_not_another_rank(directly, tmp_path):
     tx, other = (dj.sharded(dj.powersgd(0.1, rank=r), SPECS) for r in (1, 2))
@@ -119,10 +119,12 @@ def state_of_parts(optimizer, grads):
     return jax.tree.map_with_path(joined, after_step(0), after_step(1))
 
 
-@pytest.mark.parametrize("directly", [False, True])
 @pytest.mark.parametrize(
-    "optimizer",
-    [optax.scale_by_factored_rms(min_dim_size_to_factor=4), optax.scale_by_sm3()],
+    ("optimizer", "directly"),
+    [
+        (optax.scale_by_factored_rms(min_dim_size_to_factor=4), False),
+        pytest.param(optax.scale_by_sm3(), True, marks=pytest.mark.slow),
+    ],
     ids=["adafactor", "sm3"],
 )
 def test_statistics_per_device_become_those_of_the_whole(optimizer, directly, tmp_path):

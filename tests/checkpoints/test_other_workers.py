@@ -21,8 +21,10 @@ def hidden(trace_workers):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("numbers", [(8, 4), (4, 8), (8, 1)])
-@pytest.mark.parametrize("name", ["momentum", "dsgt", "hidden"])
+@pytest.mark.parametrize(
+    ("name", "numbers"),
+    [("momentum", (8, 4)), ("dsgt", (4, 8)), ("hidden", (8, 4)), ("hidden", (8, 1))],
+)
 def test_another_number_of_workers(tmp_path, caplog, numbers, name):
     """All workers start from the evaluated model with new trackers."""
     caplog.set_level("INFO", "decentral_jax")
@@ -324,8 +326,10 @@ WITH_ADAM = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("numbers", [(8, 4), (2, 8)])
-@pytest.mark.parametrize("name", WITH_ADAM)
+@pytest.mark.parametrize(
+    ("name", "numbers"),
+    [("worker_adamw", (8, 4)), ("for_workers", (2, 8)), ("send_less", (8, 4))],
+)
 @pytest.mark.usefixtures("standard_promotion")
 def test_the_loss_does_not_jump_with_other_workers(tmp_path, name, numbers):
     """Near the optimum, a new Adam would take steps of the full learning rate."""

@@ -60,6 +60,7 @@ def test_nnx_optimizers_migrate(saved, form, release):
         assert_restores_numbered_arrays(dj.checkpoints.migrate(content, like))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Sharding info not provided")
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("name", saved_directly.ALGORITHMS)
@@ -73,7 +74,6 @@ def test_training_continues(saved, name, release, standard_promotion):
         np.testing.assert_allclose(state.params["w"], expected, rtol=1e-5)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("name", sorted({*saved_directly.ALGORITHMS} - {"diloco"}))
 @pytest.mark.parametrize("release", RELEASES[1:])
 def test_states_without_new_fields_need_no_migration(saved, name, release):

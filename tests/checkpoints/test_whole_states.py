@@ -107,9 +107,9 @@ def test_whole_states_in_one_call(tmp_path, kind):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(7)
-@pytest.mark.parametrize("numbers", [(4, 2), (2, 8)])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    ("kind", "numbers"), [*zip(KINDS, [(4, 2), (2, 8)] * 5, strict=True)]
+)
 def test_whole_states_with_another_number_of_workers(tmp_path, kind, numbers):
     before, after = map(dj.Workers, numbers)
     # The state of DEF holds its evaluated model, which differs from the parameters.
@@ -229,6 +229,7 @@ def words(path):
     return re.findall(r"\w+", path.removesuffix(".value"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["TrainState", "nnx", "nnx.split", "beside"])
 def test_the_hidden_model_of_whole_states(tmp_path, kind):
     """New workers start from the evaluated model, not from the mean of parameters."""

@@ -28,7 +28,6 @@ from tests.support.comparisons import (
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
 
-@pytest.mark.quick
 def test_it_has_the_losses_of_loops_by_hand(capsys):
     result = compare(rates=[RATE, 0.5], evaluations=3)
     for rate in RATE, 0.5:
@@ -108,6 +107,7 @@ def test_a_run_that_diverges_becomes_a_row(tmp_path):
     assert (tmp_path / "curves.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changed", "reason"),
     [
@@ -160,6 +160,7 @@ def test_a_late_ctrl_c_loses_nothing(moment, monkeypatch, capsys):
     assert capsys.readouterr().out == f"{result}\n"
 
 
+@pytest.mark.slow
 def test_a_model_that_is_not_finite_is_never_evaluated():
     def evaluate(params):
         return np.abs(np.asarray_chkfinite(params)).max()
@@ -185,6 +186,7 @@ def test_an_error_ends_only_its_run(capsys):
     assert "in evaluate" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["function", "iterator"])
 def test_all_runs_of_a_seed_read_the_same_part_of_a_stream(form):
     def refilled():  # as a loader that reuses its buffer
@@ -208,6 +210,7 @@ def test_a_built_optimizer_needs_no_rates():
     assert str(result).split()[:3] == ["method", "loss", "share"]
 
 
+@pytest.mark.slow
 def test_methods_with_and_without_hubs_share_a_table():
     methods = LOCAL | {"a": lambda x: dj.mll_sgd(x, dj.topology.path(2), tau=2, q=2)}
     workers = dj.Workers({"hub": 2, "worker": 2})
@@ -300,12 +303,14 @@ def test_the_defaults_are_eight_workers_all_batches_and_the_recommended_calls():
     assert result.share("send_less", RATE) > 0.9
 
 
+@pytest.mark.slow
 def test_a_recommended_call_that_refuses_the_optimizer_is_left_out():
     result = compare(optimizer=optax.rprop, methods=None, seeds=1)
     assert [run.method for run in result.runs] == ["one worker", "all-reduce"]
     assert "DeTAG is left out: optimizer must not contain rprop" in str(result)
 
 
+@pytest.mark.slow
 def test_seeds_share_a_program_although_their_functions_are_new():
     traces = []
 

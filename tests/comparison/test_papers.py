@@ -126,6 +126,7 @@ SCHEDULE = optax.linear_schedule(0.1, 0.0, STEPS)
 CLIP = optax.clip_by_global_norm(1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "optimizer", [optax.chain(CLIP, optax.adam(SCHEDULE)), optax.sgd(SCHEDULE, 0.9)]
 )
@@ -138,6 +139,7 @@ def test_a_master_keeps_the_schedule_and_the_momentum_of_the_all_reduce(optimize
     assert np.linalg.norm(found - expected) < 0.01 * np.linalg.norm(expected - 1)
 
 
+@pytest.mark.slow
 def test_a_master_without_momentum_takes_a_high_rate():
     """With the prediction that suits a momentum, this run diverges."""
     result = compare(
@@ -158,6 +160,7 @@ def with_longer_steps(count):
     return SCHEDULE(count) * (1 - 0.9 ** (count + 1.0)) / (1 - 0.9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [

@@ -25,7 +25,6 @@ def of_losses(by_rate, **options):
     return Comparison(tuple(runs), **options)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("alone", "share"),
     [((3.0, 3.2), 0.25), ((2.7, 3.5), 0.25), ((1.2, 5.0), None), ((0.7, 1.5), None)],

@@ -209,17 +209,17 @@ def assert_trains(init, step, evaluate):
 
 FORMS = [
     tx_by_name,
-    tx_in_a_variable,
-    the_loss_first,
-    a_named_tuple_with_an_average,
-    leaves_that_are_no_arrays,
-    a_key_and_a_counter_before_a_train_state,
-    the_carry_of_a_scan,
-    nnx_in_place,
-    nnx_under_nnx_jit,
+    pytest.param(tx_in_a_variable, marks=pytest.mark.slow),
+    pytest.param(the_loss_first, marks=pytest.mark.slow),
+    pytest.param(a_named_tuple_with_an_average, marks=pytest.mark.slow),
+    pytest.param(leaves_that_are_no_arrays, marks=pytest.mark.slow),
+    pytest.param(a_key_and_a_counter_before_a_train_state, marks=pytest.mark.slow),
+    pytest.param(the_carry_of_a_scan, marks=pytest.mark.slow),
+    pytest.param(nnx_in_place, marks=pytest.mark.slow),
+    pytest.param(nnx_under_nnx_jit, marks=pytest.mark.slow),
     nnx_with_further_objects,
-    nnx_under_jax_jit,
-    a_mutable_array,
+    pytest.param(nnx_under_jax_jit, marks=pytest.mark.slow),
+    pytest.param(a_mutable_array, marks=pytest.mark.slow),
 ]
 
 
@@ -282,6 +282,7 @@ def test_a_state_from_an_earlier_tx_is_refused():
         compare(init=init, step=tx_by_name()[1])
 
 
+@pytest.mark.slow
 def test_each_of_two_optimizers_gives_its_model():
     def evaluate(first, second):
         return norm(first.params["w"]) + 2 * norm(second.params["w"])
@@ -297,6 +298,7 @@ def test_each_of_two_optimizers_gives_its_model():
     assert result.runs[1].bytes_by_axis == {"workers": 600}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [(0, 1), ("fast", "slow")])
 def test_two_optimizers_keep_their_own_settings(keys):
     optimizers = optax.sgd(RATE), optax.sgd(0.01)
@@ -314,6 +316,7 @@ def test_two_optimizers_keep_their_own_settings(keys):
         assert result.losses(name) == pytest.approx([expected], 1e-4)
 
 
+@pytest.mark.slow
 def test_parameters_that_the_step_clips_reach_an_algorithm_that_gets_none():
     def run(passes_params):
         def step(x, opt_state, batch, tx):
@@ -337,6 +340,7 @@ def test_a_hidden_model_without_a_place_is_refused():
         compare(init=init, step=step, evaluate=jnp.sum, methods=HIDING)
 
 
+@pytest.mark.slow
 def test_a_batch_may_be_several_arguments():
     def step(state, left, right):
         return of_train_state(state, jnp.concatenate([left, right], 1))
@@ -397,6 +401,7 @@ def test_statistics_are_the_mean_of_the_workers():
     assert result.losses("all-reduce") == pytest.approx([batches(0).sum() / 4], 1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["state", "parameter"])
 def test_a_step_without_batches_draws_its_own_data_on_each_worker(source):
     def learn(state, key):
@@ -420,6 +425,7 @@ def test_a_step_without_batches_draws_its_own_data_on_each_worker(source):
         assert first != second
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("period", [3, 16])
 def test_a_scan_over_updates_sends_what_a_loop_sends(period):
     def step(state, batch):  # two epochs of four minibatches, as in PPO
@@ -443,6 +449,7 @@ def test_a_scan_over_updates_sends_what_a_loop_sends(period):
     assert sent == pytest.approx([8 * 300, 8 * 300 / period])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrap", [lambda step: step, jax.jit], ids=["plain", "jit"])
 def test_each_seed_trains_its_own_constants(wrap):
     """NumPy prints these masks alike."""

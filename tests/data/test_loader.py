@@ -38,7 +38,6 @@ def shards_in(batches):
 # Shards
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("seed", [None, 5])
 def test_each_worker_reads_its_own_shard(workers, seed):
     """In two passes, all of its examples twice, and nobody else's."""
@@ -52,7 +51,6 @@ def test_each_worker_reads_its_own_shard(workers, seed):
     assert (first == np.arange(24).reshape(6, N).T).all() == (seed is None)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("stored", ["in pairs", "with the workers' period", "sorted"])
 def test_the_stored_order_does_not_decide_what_a_worker_sees(workers, stored):
     index = np.arange(40_000)
@@ -63,7 +61,6 @@ def test_the_stored_order_does_not_decide_what_a_worker_sees(workers, stored):
     np.testing.assert_allclose(batch.mean(axis=1), 0.5, atol=0.025)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("shards", [None, [range(i, 26, N) for i in range(N)]])
 def test_a_position_with_shards_in_turn_keeps_them(workers, shards):
     """Stored positions have `"shards": None` for these."""
@@ -80,7 +77,6 @@ def test_a_position_with_shards_in_turn_keeps_them(workers, shards):
         position = json.loads(json.dumps(resumed.get_state()))
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("ahead", [False, True])
 def test_a_loop_may_take_the_batches_in_chunks(workers, ahead):
     loader = Loader(np.arange(60), workers, 3, epochs=1)
@@ -182,7 +178,6 @@ def test_memory_mapped_arrays(workers, tmp_path):
 # Position
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("taken", [0, 3, 5, 17])
 def test_exact_resumption(workers, taken):
     def new():
@@ -199,7 +194,6 @@ def test_exact_resumption(workers, taken):
     assert len(rest) == 9 * loader.batches_per_epoch - taken
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("size", [1, 2, 5, 100])
 def test_position_counts_what_was_returned(workers, size):
     def new():
@@ -274,7 +268,6 @@ def test_position_in_a_checkpoint(workers, tmp_path):
     np.testing.assert_array_equal(next(again), expected)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("changed", "match"),
     [
@@ -297,7 +290,6 @@ def test_another_loader_refuses_the_position(workers, changed, match):
     assert other.get_state()["batches"] == 3
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("other", "batch_size", "expected"),
     [(2, 2, 10), (8, 2, 2), (8, 1, 5), ({"hub": 2, "worker": 2}, 1, 10)],
@@ -348,7 +340,6 @@ def test_other_shards_refuse_the_position(workers):
 # Bad arguments
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("changed", "error", "match"),
     [

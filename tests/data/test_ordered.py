@@ -38,7 +38,6 @@ def test_the_epochs_follow_the_reference_also_after_an_interruption(shape):
     np.testing.assert_array_equal(epochs, epochs[0][np.arange(4)[:, None], orders])
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("batch_size", "message"),
     [(5, "must be even"), (20, "worker's 18 examples"), (4, "pass num_examples=8")],
@@ -84,9 +83,21 @@ class Training:
         return seen
 
 
-@pytest.mark.quick
-@pytest.mark.parametrize("sizes", [[], [1], [2], [3], [4], [100], [2, 5]], ids=str)
-@pytest.mark.parametrize("has_epochs", [False, True])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("sizes", "has_epochs"),
+    [
+        ([], True),
+        ([1], False),
+        ([2], True),
+        ([3], False),
+        ([4], True),
+        ([100], False),
+        ([100], True),
+        ([2, 5], False),
+    ],
+    ids=str,
+)
 def test_any_depth_of_prefetching_reads_the_same_examples(sizes, has_epochs):
     plain, ahead = Training(), Training()
     batches = ahead.batches(epochs=3) if has_epochs else ahead.rebuilt_batches()
@@ -138,7 +149,6 @@ def test_a_seed_deals_out_fixed_microbatches_from_all_over_the_data():
     assert np.ptp(epochs[0], axis=1).mean() > 25  # 8 in the given order
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("name", "value"), [("seed", -1), ("epochs", 0)])
 def test_an_invalid_option(name, value):
     run = Training()
@@ -213,6 +223,7 @@ def resumed_run(folder, **options):
     return list(dj.data.ordered_batches(np.arange(75), workers, 6, state, **options))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [3, None])
 def test_a_restored_run_keeps_its_seed(seed, tmp_path):
     rest = interrupted_run(tmp_path, seed)

@@ -20,7 +20,6 @@ def loss(x, batch):
     return jnp.sum((x - batch) ** 2)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("gradient", "message"),
     {
@@ -78,7 +77,6 @@ BAD = {
 }
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("name", BAD)
 def test_bad_arguments(name):
     change, error, message = BAD[name]

@@ -306,7 +306,6 @@ def test_refused_gradients_are_counted_in_a_row():
     assert result.refused == 20
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("draws", [0, 3])
 @pytest.mark.parametrize("mode", [{"synchronous": True}, {"max_staleness": 3}])
 def test_a_hanging_worker(draws, mode, caplog):

@@ -211,10 +211,10 @@ OPTIMIZERS = {
 }
 
 
-@pytest.mark.sample(5)
 @pytest.mark.usefixtures("standard_promotion")
-@pytest.mark.parametrize("dtype", [np.float32, jnp.bfloat16])
-@pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.parametrize(
+    ("name", "dtype"), [*zip(OPTIMIZERS, [np.float32, jnp.bfloat16] * 4, strict=True)]
+)
 def test_a_replay_is_the_same(name, dtype):
     """Any optimizer computes the same in the engine as in `dj.asynchronous`."""
     params = {"x": np.ones(3, np.float32), "y": np.ones(3, dtype)}

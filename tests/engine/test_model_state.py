@@ -133,7 +133,6 @@ def stateful(change):
     return jax.value_and_grad(changed, has_aux=True)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("gradient", "state", "message"),
     {

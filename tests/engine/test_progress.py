@@ -23,7 +23,6 @@ def test_a_progress_line_for_a_second_run():
         assert f"{applied} of 4 gradients" in stream.getvalue()
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("terminal", [True, False])
 def test_progress_line(terminal):
     stream = io.StringIO()

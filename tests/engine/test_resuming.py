@@ -91,7 +91,6 @@ BAD = {
 }
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("name", BAD)
 def test_bad_arguments(name):
     change, error, message = BAD[name]
@@ -268,7 +267,6 @@ def test_other_metrics_than_in_the_checkpoint(tmp_path):
         run(gradient=aux({}), num_gradients=10)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("data", [None, {"epoch": 1}])
 def test_checkpoints_of_lock_step_training(tmp_path, data):
     workers = dj.Workers(1, devices=ONE)

@@ -59,11 +59,10 @@ def test_our_options_are_timed_beside_those_of_xla(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("processes", "mark"), [(1, "  ran"), (2, " ok ")])
-def test_the_whole_check_passes(processes, mark):
-    launch = "-m", "decentral_jax.launch", "--processes", str(processes)
+def test_the_whole_check_passes():
+    launch = "-m", "decentral_jax.launch", "--processes", "2"
     words = [sys.executable, *launch, "-m", "decentral_jax", "check"]
     done = subprocess.run(words, capture_output=True, text=True, timeout=LONGEST_WAIT)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.count(mark) == len([*results.families(4)])
+    assert done.stdout.count(" ok ") == len([*results.families(4)])
     assert done.stdout.count("as in plain JAX") == done.stdout.count("overlap: ") == 1

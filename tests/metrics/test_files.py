@@ -39,14 +39,12 @@ def expected(steps, offset=0.0):
     return [{"step": step, "loss": step + offset, "lr": 0.1} for step in steps]
 
 
-@pytest.mark.quick
 def test_rows(make_logger):
     with make_logger() as logger:
         log(logger, [0, 10, 10, 20])
     assert rows_of(make_logger.path) == expected([0, 10, 10, 20])
 
 
-@pytest.mark.quick
 def test_values(make_logger):
     """All digits, whatever holds the number; NaN and infinity, too."""
     values = {
@@ -65,7 +63,6 @@ def test_values(make_logger):
     np.testing.assert_equal(row, {k: float(v) for k, v in values.items()})
 
 
-@pytest.mark.quick
 def test_resuming_does_not_repeat_steps(make_logger):
     with make_logger() as logger:
         log(logger, [0, 10, 29, 30, 31, 40])
@@ -77,7 +74,6 @@ def test_resuming_does_not_repeat_steps(make_logger):
     assert os.listdir(make_logger.path.parent) == [make_logger.path.name]
 
 
-@pytest.mark.quick
 def test_resuming_where_nothing_is_to_be_removed(make_logger):
     with make_logger() as logger:
         log(logger, [10, 20])
@@ -88,7 +84,6 @@ def test_resuming_where_nothing_is_to_be_removed(make_logger):
     assert rows_of(make_logger.path) == expected([10, 20, 30])
 
 
-@pytest.mark.quick
 def test_starting_anew(make_logger):
     """Also with other metrics."""
     with make_logger(start=0) as logger:
@@ -101,7 +96,6 @@ def test_starting_anew(make_logger):
     assert rows_of(make_logger.path) == [{"step": 5, "other": 2}]
 
 
-@pytest.mark.quick
 def test_an_existing_file_is_not_overwritten(make_logger):
     with make_logger() as logger:
         log(logger, [10])
@@ -110,7 +104,6 @@ def test_an_existing_file_is_not_overwritten(make_logger):
     assert rows_of(make_logger.path) == expected([10])
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("text", ["hello", "hello\n", "x,steps\n1,2\n", '{"a": 1}\n'])
 def test_other_files_are_not_changed(make_logger, text):
     make_logger.path.parent.mkdir()
@@ -120,7 +113,6 @@ def test_other_files_are_not_changed(make_logger, text):
     assert make_logger.path.read_text() == text
 
 
-@pytest.mark.quick
 def test_incomplete_rows_are_removed(make_logger):
     """As a crash leaves them, after any byte."""
     with make_logger() as logger:
@@ -237,7 +229,6 @@ def test_csv_files_of_spreadsheets(tmp_path, text):
     assert found == [*expected([10, 20, 30]), {"step": 40, "loss": 0.5, "late": 1.5}]
 
 
-@pytest.mark.quick
 def test_the_users_notes_stay_byte_for_byte(tmp_path):
     path = tmp_path / "metrics.csv"
     above = b"\xef\xbb\xbf# seed 7, caf\xe9\r\n\r\n"
@@ -276,7 +267,6 @@ def test_csv_files_with_thousands_separators(tmp_path):
             *("a.csv", f"step,note\n1,{'x' * (2**17 + 1)}\n"),
             "because a cell is longer than the limit of 131,072 characters: correct",
             id="long cell",
-            marks=pytest.mark.quick,
         ),
         ("a.csv", "loss,step\n0.5,1\nTotal\n", "the row 'Total' has no step"),
         (
@@ -346,7 +336,6 @@ def test_json_lines_accept_new_metrics(tmp_path):
     assert rows == [{"step": 1, "loss": 1}, {"step": 1, "accuracy": 0.5}]
 
 
-@pytest.mark.quick
 def test_bad_rows(make_logger):
     with make_logger(start=5) as logger:
         with pytest.raises(ValueError, match="step must be at least 6, got 5"):

@@ -56,7 +56,6 @@ def test_tensorboard(tmp_path):
         logger.log(11, {"loss": "low"})
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("start", "hidden"), [(10, 11), (0, 0)])
 def test_tensorboard_resumes(tmp_path, start, hidden):
     """TensorBoard hides earlier events from the second start of a session on."""
@@ -111,7 +110,6 @@ def test_several_loggers(tmp_path):
             file.log(4, {})
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("package", "make", "match"),
     [

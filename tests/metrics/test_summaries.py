@@ -65,7 +65,6 @@ def test_a_diverged_worker_is_visible():
     ]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("metrics", "detail", "error", "match"),
     [

@@ -68,10 +68,11 @@ def final_error(call, optimizer, n, different_data):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(4)
-@pytest.mark.parametrize("different_data", [False, True])
-@pytest.mark.parametrize("n", [3, 8])
-@pytest.mark.parametrize("optimizer", [SGD, ADAM], ids=["sgd", "adam"])
+@pytest.mark.parametrize(
+    ("optimizer", "n", "different_data"),
+    [(ADAM, 8, False), (ADAM, 3, True), (SGD, 8, True)],
+    ids=["adam", "adam, different data", "sgd, different data"],
+)
 def test_calls_reach_the_optimum(optimizer, n, different_data):
     plan = plan_for(n, different_data=different_data, optimizer=optimizer)
     calls = [step.call for step in plan if step.call]
@@ -87,9 +88,16 @@ def test_the_call_for_similar_data_misses_the_optimum_of_different_data():
     assert final_error(call, ADAM, 6, different_data=True) > REACHED
 
 
-@pytest.mark.sample(3)
-@pytest.mark.parametrize("different_data", [False, True])
-@pytest.mark.parametrize("shape", [(), (3,), (1000, 250)], ids=str)
+@pytest.mark.parametrize(
+    ("shape", "different_data"),
+    [
+        ((), False),
+        ((3,), True),
+        ((1000, 250), False),
+        pytest.param((1000, 250), True, marks=pytest.mark.slow),
+    ],
+    ids=str,
+)
 def test_a_copied_call_costs_what_its_row_says(shape, different_data):
     params = jax.ShapeDtypeStruct(shape, "float32")
     plan = plan_for(3, params, different_data=different_data, optimizer=ADAM)
@@ -102,6 +110,7 @@ def test_a_copied_call_costs_what_its_row_says(shape, different_data):
         assert sum(x.size * x.dtype.itemsize for x in state) == step.state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_steps", [1, 7, 30, 199, 200])
 def test_short_runs_exchange_often(num_steps):
     """On the slowest link, too: seven times, or in every step."""
@@ -121,7 +130,6 @@ SAM = optax.contrib.sam(optax.sgd(0.1), optax.sgd(0.1), opaque_mode=True)
 
 
 @pytest.mark.slow
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "optimizer",
     [PLATEAU, optax.polyak_sgd(), optax.contrib.sophia(0.1), SAM],
@@ -141,7 +149,6 @@ def test_an_own_algorithm_is_left_out_with_its_reason():
         plan_for(algorithms={"ring": ring})
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -156,6 +163,7 @@ def test_input_that_nothing_trains_is_an_error(options, message):
         plan_for(**options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("params", [SCANNED_7B, SCANNED_70B], ids=["7B", "70B"])
 def test_stacked_layers_keep_all_rows(params):
     all_reduce, of_30, of_200, _ = plan_for(params=params, optimizer=ADAM)

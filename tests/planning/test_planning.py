@@ -79,7 +79,6 @@ def test_the_slowest_link_decides():
     assert plan.soonest == "arranged"
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("seed", range(3))
 def test_a_ring_of_islands_crosses_as_few_slow_links_as_possible(seed):
     islands = np.random.default_rng(seed).permutation(np.arange(12) // 4)

@@ -59,7 +59,7 @@ FAILURES = {
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "who"),
-    [*((name, 1) for name in FAILURES), ("raises", 0), ("is killed", 0)],
+    [("raises", 0), ("is killed", 0), *((x, 1) for x in FAILURES if x != "raises")],
 )
 def test_a_process_that(name, who):
     what, ends, reason = FAILURES[name]

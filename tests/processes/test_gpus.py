@@ -33,7 +33,6 @@ def gpus(monkeypatch):
     return lambda names: monkeypatch.setenv(_gpus.VISIBLE, names)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("visible", "jobs", "devices", "expected"),
     [
@@ -97,13 +96,7 @@ def equations(program):
             yield from equations(inner)
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(x, marks=[pytest.mark.quick] * (x == "powersgd"))
-        for x in ALGORITHMS
-    ],
-)
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_no_product_of_matrices_is_left_to_tf32(name):
     algorithm = ALGORITHMS[name]
     tx = algorithm.make(0.1)

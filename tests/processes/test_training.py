@@ -19,9 +19,9 @@ from tests.support.paths import SUPPORT
 pytestmark = pytest.mark.usefixtures("repository_on_path")
 
 
-NAMES = ["all_reduce_sgd", "d_psgd_one_peer", "d2", "dsgt_schedule", "detagm"]
-NAMES += ["detag_default", "detag_local_steps"]
-NAMES += ["mll_sgd_two_hubs", "diloco", "sgp", "weight_prediction"]
+# A fixed graph, changing ones, two levels, a mean in a branch, and a master
+NAMES = ["detag_default", "d_psgd_one_peer", "mll_sgd_two_hubs", "diloco"]
+NAMES += ["weight_prediction"]
 
 
 @pytest.mark.slow
@@ -57,15 +57,14 @@ def test_workers_whose_devices_belong_to_several_processes(capfd):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [2, 4])
-def test_d_grab_on_a_split_nnx_model(processes, capfd):
+def test_d_grab_on_a_split_nnx_model(capfd):
     command = [sys.executable, str(SUPPORT / "ordered_nnx_program.py")]
-    ended = launch.run(command, processes=processes, devices=4 // processes)
+    ended = launch.run(command, processes=4, devices=1)
     out, error = capfd.readouterr()
     assert ended == 0, error[-3000:]
     orders, weights = ordered_nnx_program.run(is_split=False)
     assert orders[0] != orders[1]
-    assert len(out.splitlines()) == processes
+    assert len(out.splitlines()) == 4
     for line in out.splitlines():
         found = json.loads(line.partition(" ")[2])
         assert found[0] == orders

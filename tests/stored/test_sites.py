@@ -24,6 +24,8 @@ from tests.support.stored.sites import described, exported, zeros_like
 Record = dict[str, Any]
 
 MORE_STEPS = 8
+# Of the first, the second, and the last format
+DEFAULT = "55e4256-finished", "57d0f7a-pairs", "9be2e35-flat"
 # What the runs with `"must_match": true` in their options have been given.
 MUST_MATCH = {
     "base": {
@@ -100,7 +102,7 @@ def read_the_rest(site: Any, reading: Record) -> Any:
     return params
 
 
-@pytest.mark.parametrize("stored", cases("sites_*"))
+@pytest.mark.parametrize("stored", cases("sites_*", DEFAULT))
 def test_the_run_opens_and_continues(path, expected):
     like = zeros_like(expected["like"])
     # Only the flat rule multiplies matrices, which rounds more.

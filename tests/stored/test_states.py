@@ -14,12 +14,16 @@ from tests.support.stored.archives import DATA, cases
 from tests.support.stored.jobs import JOBS
 from tests.support.stored.states import as_saved, compare, restore, trainer_of
 
+# The default run opens each format. Its directly saved states share the compiled steps.
+CHECKPOINTS = "ce9a44b-def_a", "cdcfd4b-adaptive", "abf732c-mean_nnx"
+DIRECTLY = "ce9a44b-def_a.pickle", "cdcfd4b-adaptive.msgpack", "abf732c-mean_nnx.orbax"
+
 
 def job_of(stored):
     return JOBS[stored.commit][stored.name]
 
 
-@pytest.mark.parametrize("stored", cases("checkpoints_[1-9]"))
+@pytest.mark.parametrize("stored", cases("checkpoints_[1-9]", CHECKPOINTS))
 def test_checkpoints(stored, path, expected):
     trainer = trainer_of(job_of(stored))
     state, found = restore(trainer, path)
@@ -29,6 +33,7 @@ def test_checkpoints(stored, path, expected):
     compare(trainer, state, found.data, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "stored", [x for x in cases("checkpoints_[1-9]") if job_of(*x.values).parts]
 )
@@ -39,7 +44,7 @@ def test_the_parts_of_the_adaptive_rule_keep_its_outer_momentum(stored, path, ex
     compare(trainer, state, found.data, expected)
 
 
-@pytest.mark.parametrize("stored", cases("directly_*"))
+@pytest.mark.parametrize("stored", cases("directly_*", DIRECTLY))
 def test_states_saved_with_flax_orbax_or_pickle(path, commit):
     """The expected values are those of the same state in a checkpoint."""
     if path.name == "classes.pickle":  # those that no other pickle names

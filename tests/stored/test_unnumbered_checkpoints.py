@@ -31,8 +31,17 @@ ALGORITHMS = {
     "sgp": dj.sgp(optax.sgd(0.1, momentum=0.9), dj.topology.exponential(4)),
 }
 CASES = [
-    *(("with_notes", name) for name in ALGORITHMS),
-    *(("without_notes", name) for name in ("d_psgd", "dsgt", "ef_sgd", "diloco")),
+    ("with_notes", "d_psgd"),
+    ("without_notes", "ef_sgd"),
+    *(
+        pytest.param("with_notes", name, marks=pytest.mark.slow)
+        for name in ALGORITHMS
+        if name != "d_psgd"
+    ),
+    *(
+        pytest.param("without_notes", name, marks=pytest.mark.slow)
+        for name in ("d_psgd", "dsgt", "diloco")
+    ),
 ]
 
 

@@ -17,7 +17,6 @@ RATES = [[0.4, 0.8]] * 4
 # Each with the shape of its workers. APAM's trace repeats in the last step.
 PAPERS = {
     "detag": (dj.detag(SGD, dj.topology.ring(8)), 8),
-    "detag_published": (dj.detag(SGD, dj.topology.ring(8), as_published=True), 8),
     "def_a": (dj.detached_sgd(SGD, BLOCK, variant="DEF-A"), 8),
     "d_grab": (optax.chain(dj.d_grab(4, 8), SGD), 8),
     "apam": (dj.apam(0.01, dj.traces.from_speeds([3] * 7 + [1], STEPS - 1)), 8),

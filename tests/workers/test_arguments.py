@@ -55,7 +55,6 @@ def test_shared_arrays_are_held_once_per_device(num_devices):
     np.testing.assert_array_equal(step(X, table), X + 20)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("num_devices", [1, 4])
 def test_nested_axes(num_devices):
     workers = workers_on(num_devices, {"hub": 4, "worker": 2})
@@ -134,7 +133,6 @@ BAD_NAMES = {
 }
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("case", BAD_NAMES)
 def test_names_are_checked(case):
     options, kind, message = BAD_NAMES[case]
@@ -155,7 +153,6 @@ def test_wrong_values_are_named():
         step(X[:3], {"scale": jnp.float32(1.0)})
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("sizes", "value", "remedy"),
     [

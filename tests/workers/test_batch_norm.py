@@ -71,9 +71,9 @@ def linen_updates(tx):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(3)
-@pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_2", "one_device"])
-@pytest.mark.parametrize("make", [nnx_updates, linen_updates])
+@pytest.mark.parametrize(
+    ("make", "layout"), [(nnx_updates, "folded_2"), (linen_updates, "shard_map")]
+)
 def test_gradients_equal_those_of_the_total_batch(make, layout, standard_promotion):
     step, state, expected = make(dj.all_reduce_sgd(1.0))
     copies = jax.tree.map(lambda x: np.stack([x] * N), state)

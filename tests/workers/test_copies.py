@@ -18,9 +18,10 @@ from jax.sharding import PartitionSpec as P
 import decentral_jax as dj
 from tests.support.layers import linear_layer
 from tests.support.layouts import named, nested_vmap
-from tests.support.registry import ALGORITHMS
+from tests.support.registry import ALGORITHMS, CENTRAL
 
-COMMON = [name for name, a in ALGORITHMS.items() if not a.variant]
+# Algorithms whose states keep a sum over the workers, each in its own way
+WITH_SUMS = "d2", "dsgt", "beer", "ef21", "scaffold", "mtgc", "send_less_different_data"
 
 
 @pytest.fixture
@@ -42,8 +43,7 @@ def test_states_that_belong_together_are_refused():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(16)
-@pytest.mark.parametrize("name", COMMON)
+@pytest.mark.parametrize("name", [*CENTRAL, *WITH_SUMS])
 def test_training_from_copies_ends_elsewhere_only_if_refused(name):
     algorithm = ALGORITHMS[name]
     tx, sizes = algorithm.make(0.02), tuple(named(algorithm.shape).values())

@@ -49,9 +49,18 @@ def trajectory(tx, sizes, explicit):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
-@pytest.mark.parametrize("on_parts", [False, True], ids=["whole", "sharded"])
-@pytest.mark.parametrize("name", [k for k, x in ALGORITHMS.items() if not x.variant])
+@pytest.mark.parametrize(
+    ("name", "on_parts"),
+    [
+        ("detag_default", False),
+        ("detagm", True),
+        ("def_a_block", True),
+        ("apam", False),
+        ("mll_sgd", False),
+        ("send_less", True),
+        ("send_less_streaming", False),
+    ],
+)
 def test_explicit_and_auto_axes_give_the_same_trajectory(name, on_parts):
     algorithm = ALGORITHMS[name]
     sizes = named(algorithm.shape)
@@ -61,6 +70,25 @@ def test_explicit_and_auto_axes_give_the_same_trajectory(name, on_parts):
     found, expected = (trajectory(tx, sizes, explicit) for explicit in (True, False))
     assert not np.allclose(found[1]["rows"], INITIAL["rows"])
     jax.tree.map(close, found, expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [k for k, x in ALGORITHMS.items() if not x.variant])
+def test_every_algorithm_keeps_the_explicit_axes_of_its_parameters(name):
+    """JAX checks these types while it traces, so nothing needs to be compiled."""
+    algorithm = ALGORITHMS[name]
+    tx = algorithm.make(0.1)
+    workers = dj.Workers(named(algorithm.shape), inner={"fsdp": 2}, explicit=True)
+
+    def step(params):
+        updates, opt_state = tx.update(params, tx.init(params), params)
+        moved = optax.apply_updates(params, updates)
+        mean = dj.eval_params(opt_state, moved, workers.axis_name)
+        for tree in moved, mean:
+            for key, x in params.items():
+                assert jax.typeof(tree[key]).sharding == jax.typeof(x).sharding
+
+    jax.eval_shape(workers.spmd(step), workers.replicate(INITIAL, specs=SPECS))
 
 
 class Model(nnx.Module):

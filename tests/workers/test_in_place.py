@@ -72,9 +72,10 @@ def after_steps(layout, steps):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(3)
-@pytest.mark.parametrize("specialize", [False, True])
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize(
+    ("layout", "specialize"),
+    [("one device", False), ("folded", True), ("one each", False), ("inner", True)],
+)
 def test_all_changes_stay_in_every_layout(layout, specialize):
     def step(model, optimizer, rngs, x):
         update(model, optimizer, x)

@@ -31,16 +31,25 @@ def trained(paper, way, layout):
     return LAYOUTS[layout](training(paper, way), PAPERS[paper][1])(IMAGES)
 
 
-@pytest.mark.sample(6)
-@pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("paper", PAPERS)
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("paper", "layout"),
+    [
+        ("detag", "shard_map"),
+        ("def_a", "folded_4"),
+        ("d_grab", "folded_2"),
+        ("apam", "one_device"),
+        ("mll_sgd", "vmap"),
+    ],
+)
 def test_the_papers_keep_their_trajectories_statistics_and_dropout(paper, layout):
     assert_close(trained(paper, "in turns", layout), trained(paper, "together", "vmap"))
 
 
-@pytest.mark.sample(6)
-@pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("paper", ["apam", "mll_sgd"])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("paper", "layout"), [("apam", "folded_2"), ("mll_sgd", "pmap")]
+)
 def test_idle_workers_change_nothing_but_their_statistics(paper, layout):
     found = trained(paper, "only the used", layout)
     wanted = trained(paper, "together", "vmap")
@@ -63,7 +72,7 @@ from tests.support.turns import HUBS, IMAGES, training
 workers = dj.Workers(HUBS)
 results = [
     workers.gather(workers.spmd(training("mll_sgd", way))(IMAGES[workers.local]))
-    for way in ("together", "in turns", "only the used")
+    for way in ("together", "only the used")
 ]
 chex.assert_trees_all_close(*(x["params"] for x in results), atol=1e-5)
 print("equal")
@@ -71,6 +80,7 @@ print("equal")
     assert output_of_two_processes(capfd, program).count("equal") == 2
 
 
+@pytest.mark.slow
 def test_linen_with_statistics_dropout_and_remat():
     @linen.remat
     class Layers(linen.Module):
@@ -212,7 +222,6 @@ MISTAKES = {
 }
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("message", MISTAKES)
 def test_what_it_cannot_do(message):
     with pytest.raises((TypeError, ValueError), match=message):

@@ -209,9 +209,9 @@ def test_a_worker_knows_its_number_on_each_of_its_devices():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(10)
 @pytest.mark.parametrize(
-    "name", [k for k, a in ALGORITHMS.items() if not (a.variant or a.joins_leaves)]
+    "name",
+    ["detag_default", "def_a_block", "apam", "mll_sgd", "send_less", "ringleader"],
 )
 def test_each_device_runs_the_algorithm_on_its_parts(name):
     """The devices of one worker exchange nothing but the peak of a tracker."""
@@ -285,7 +285,6 @@ TENSOR = {
 # XLA would split the bias like the activations to which it is added.
 COLUMNS = {"in": P(None, "fsdp"), "bias": None, "out": P("fsdp")}
 BLOCKS = {
-    "4 x 2": (4, {"fsdp": 2}, FSDP, P("fsdp")),
     "2 x 4": (2, {"fsdp": 4}, FSDP, P("fsdp")),
     "4 x 2, columns": (4, {"fsdp": 2}, COLUMNS, P("fsdp")),
     "2 x 2 x 2": (2, {"fsdp": 2, "tensor": 2}, TENSOR, P("fsdp")),

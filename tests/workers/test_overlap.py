@@ -21,11 +21,9 @@ from tests.support.paths import SUPPORT
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("workers", [2, 4])
-def test_cpu_hosts_send_while_they_compute(
-    workers, capfd, tmp_path, repository_on_path
-):
-    program = SUPPORT / "overlapping.py", tmp_path, workers
+def test_cpu_hosts_send_while_they_compute(capfd, tmp_path, repository_on_path):
+    """With two workers on each. The next test has one."""
+    program = SUPPORT / "overlapping.py", tmp_path, 4
     ended = launch.run(
         [sys.executable, "-Werror::UserWarning", *map(str, program)], processes=2
     )
@@ -72,7 +70,6 @@ STEPS = {
 }
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("step", "can_overlap"), STEPS.values(), ids=STEPS)
 def test_a_step_is_cut_only_if_its_parts_can_run_at_once(step, can_overlap):
     def in_parts(x):

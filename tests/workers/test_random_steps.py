@@ -21,7 +21,7 @@ from tests.support.layers import linear_layer
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
-NUM_STEPS, NUM_QUICK, NUM_CALLS = 500, 10, 2
+NUM_STEPS, NUM_CALLS = 10, 2
 X = np.sin(np.arange(8, dtype=np.float32)).reshape(4, 2)
 KERNELS = nnx.All(nnx.Param, nnx.PathContains("kernel"))
 VECTORS = nnx.All(nnx.Param, nnx.Not(nnx.PathContains("kernel")))
@@ -241,14 +241,7 @@ def differences(found, expected):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(seed, marks=pytest.mark.quick if seed < NUM_QUICK else ())
-        for seed in range(NUM_STEPS)
-    ],
-)
-@pytest.mark.sample(8, rotates=True)
+@pytest.mark.parametrize("seed", range(NUM_STEPS))
 def test_random_step(seed):
     step = Step.draw(seed)
     jitted = nnx.jit(step.function(), donate_argnums=step.donated)

@@ -16,7 +16,6 @@ from tests.support.layouts import LAYOUTS, shard_map
 VALUES = np.arange(8, dtype="float32")
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("layout", ["shard_map", "vmap", "folded_4"])
 def test_only_what_comes_to_differ_is_marked(layout):
     def run(x):
@@ -70,7 +69,6 @@ def test_a_periodic_algorithm_runs_in_a_shard_map_without_jit():
     np.testing.assert_allclose(mapped(VALUES, np.ones(8, "int32")), -3.5)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("length", [0, 3])
 def test_it_takes_the_arguments_of_jaxs_scan(length):
     def run(scan, x):

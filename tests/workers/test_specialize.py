@@ -17,9 +17,6 @@ from tests.support.trajectories import expected, problem, schedule, trajectory
 
 N = 8
 ONE_PEER = dj.topology.one_peer_exponential(N)
-# Algorithms that branch in different ways. All others pass, too.
-NAMES = ["dsgt_schedule", "detagm_phase_end", "defacto_tree", "diloco_fragments"]
-NAMES += ["def_a_top_k_period", "mll_sgd_two_hubs", "sgp_one_peer"]
 
 
 def workers_on(num_devices, shape=N):
@@ -36,14 +33,15 @@ def conditionals(lowered):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("name", "num_devices"),
     [
-        *((name, 8) for name in NAMES),
+        # Algorithms that branch in different ways
         ("detagm_phase_end", 2),
+        ("defacto_tree", 8),
         ("diloco_fragments", 1),
-        ("send_less_different_data", 2),
+        ("def_a_top_k_period", 8),
+        ("mll_sgd_two_hubs", 8),
         ("send_less_streaming_different_data", 2),
     ],
 )

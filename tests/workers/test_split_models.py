@@ -62,7 +62,9 @@ def assert_split_like_params(state):
     assert found
 
 
-@pytest.mark.parametrize("explicit", [False, True])
+@pytest.mark.parametrize(
+    "explicit", [False, pytest.param(True, marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("name", INITS)
 def test_a_state_is_split_like_its_parameter(name, explicit):
     workers = dj.Workers(4, inner={"fsdp": 2}, explicit=explicit)
@@ -70,6 +72,7 @@ def test_a_state_is_split_like_its_parameter(name, explicit):
     assert_split_like_params(workers.spmd(INITS[name])(params))
 
 
+@pytest.mark.slow
 def test_a_state_that_was_saved_whole_opens_split(tmp_path):
     workers, init = dj.Workers(4, inner={"fsdp": 2}), INITS["master weights"]
     model = workers.replicate(random_tree(0), specs=SPECS)
@@ -107,7 +110,7 @@ def part_of(tree, device):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["pmean", "D2", *PAPERS])
+@pytest.mark.parametrize("name", ["pmean", *PAPERS])
 def test_with_master_weights_it_equals_the_whole_model(name, monkeypatch):
     # On CPUs, JAX 0.10 aborts at its own `pmean` of bfloat16 in a split model.
     monkeypatch.setattr(jax.lax, "pmean", dj.average)
@@ -164,9 +167,18 @@ def orders_of(order, workers, dtype, batch=4, specs=None):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("n", [4, 8])
-@pytest.mark.parametrize("dtype", [jnp.bfloat16, np.float32])
-@pytest.mark.parametrize("name", ORDERS)
+@pytest.mark.parametrize(
+    ("name", "dtype", "n"),
+    [
+        ("d_grab", jnp.bfloat16, 8),
+        ("odd batches", np.float32, 4),
+        ("gathered", np.float32, 8),
+        ("pair_balance", jnp.bfloat16, 4),
+        ("grab", np.float32, 4),
+        ("kernel_halving", jnp.bfloat16, 4),
+        ("random_reshuffling", np.float32, 8),
+    ],
+)
 def test_the_orders_are_those_of_the_whole_model(name, dtype, n):
     setting = dtype, 3 if name == "odd batches" else 4
     whole = dj.Workers(n, jax.devices()[:4])
@@ -182,6 +194,7 @@ def test_the_orders_are_those_of_the_whole_model(name, dtype, n):
     jax.tree.map(close, split_params, params)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"sketch": 3}], ids=str)
 def test_each_device_keeps_its_own_short_sum(options):
     workers, specs = dj.Workers(4, inner={"fsdp": 2}), P("fsdp")

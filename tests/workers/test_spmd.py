@@ -162,9 +162,16 @@ def test_spmd_keeps_the_functions_name():
     assert (step.__name__, step.__doc__) == ("train_step", "One step.")
 
 
-@pytest.mark.parametrize("num_devices", [8, 2, 1])
-@pytest.mark.parametrize("kind", [AxisType.Explicit, AxisType.Auto])
-@pytest.mark.parametrize("sizes", [{"data": 4, "model": 2}, {"workers": 8}])
+@pytest.mark.parametrize(
+    ("sizes", "kind", "num_devices"),
+    [
+        ({"data": 4, "model": 2}, AxisType.Explicit, 8),
+        ({"data": 4, "model": 2}, AxisType.Auto, 2),
+        ({"workers": 8}, AxisType.Explicit, 2),
+        ({"workers": 8}, AxisType.Explicit, 1),
+        ({"workers": 8}, AxisType.Auto, 8),
+    ],
+)
 def test_under_the_callers_own_mesh(sizes, kind, num_devices):
     mesh = jax.make_mesh(
         tuple(sizes.values()), tuple(sizes), axis_types=(kind,) * len(sizes)

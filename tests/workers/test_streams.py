@@ -108,6 +108,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_workers_key_depends_only_on_its_index(layout):
     workers, key = LAYOUTS[layout](), jax.random.key(3)

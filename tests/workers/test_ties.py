@@ -79,8 +79,13 @@ def replicated(workers, models):
     [
         (shared_layer, {"devices": jax.devices()[:1]}, {"donate_argnums": (0, 1, 2)}),
         (tied_weights, {"inner": {"fsdp": 2}}, {"donate_argnames": "model"}),
-        (layer_twice, {"devices": jax.devices()[:2]}, {"specialize": True}),
-        (view, {}, {"donate_argnames": "other"}),
+        pytest.param(
+            layer_twice,
+            {"devices": jax.devices()[:2]},
+            {"specialize": True},
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(view, {}, {"donate_argnames": "other"}, marks=pytest.mark.slow),
     ],
 )
 def test_training_equals_that_under_nnx_jit(models, layout, options):
@@ -218,6 +223,7 @@ def test_a_function_that_changes_nothing_returns_copies_of_variables(workers):
     np.testing.assert_array_equal(state.params0["bias"][...], 0)
 
 
+@pytest.mark.slow
 def test_compare_trains_a_shared_layer(workers):
     def init(tx, seed):
         _, model, optimizer = start(layer_twice, tx)

@@ -152,7 +152,15 @@ ROWS["donated by number"] = donated(donate_argnums=1)
 ROWS["donated by name"] = donated(donate_argnames="y")
 
 
-@pytest.mark.parametrize("column", COLUMNS)
+@pytest.mark.parametrize(
+    "column",
+    [
+        "spmd",
+        pytest.param("spmd on one device", marks=pytest.mark.slow),
+        pytest.param("in_turns", marks=pytest.mark.slow),
+        pytest.param("in_turns on one device", marks=pytest.mark.slow),
+    ],
+)
 @pytest.mark.parametrize("row", ROWS)
 def test_a_tool_does_what_it_does_in_plain_jax(row, column):
     found, expected = (jax.device_get(ROWS[row](x)) for x in (COLUMNS[column], plain))

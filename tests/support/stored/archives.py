@@ -6,6 +6,7 @@ expected values for each file or folder in it.
 
 import json
 import tarfile
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -34,12 +35,25 @@ class Stored(NamedTuple):
         return json.loads(listing.read_text("utf-8"))[self.name]
 
 
-def cases(kinds: str) -> list[Any]:
-    """Returns a case of a test for each entry of the kinds that match a pattern."""
+def cases(kinds: str, default: Collection[str] | None = None) -> list[Any]:
+    """Returns a case of a test for each entry of the kinds that match a pattern.
+
+    Args:
+      kinds: A pattern for the folders of `DATA`.
+      default: If given, only these entries, as `COMMIT-NAME`, are not slow.
+    """
     entries = [
         Stored(listing.parent.name, listing.stem, name)
         for listing in sorted(DATA.glob(f"{kinds}/*.json"))
         for name in json.loads(listing.read_text("utf-8"))
     ]
     assert entries, f"no stored data match {kinds}"
-    return [pytest.param(entry, id="-".join(entry)) for entry in entries]
+    names = [f"{entry.commit}-{entry.name}" for entry in entries]
+    slow = set() if default is None else set(names) - set(default)
+    assert set(default or ()) <= set(names), f"{kinds} lacks some of {default}"
+    return [
+        pytest.param(
+            entry, id="-".join(entry), marks=[pytest.mark.slow] * (name in slow)
+        )
+        for entry, name in zip(entries, names, strict=True)
+    ]
