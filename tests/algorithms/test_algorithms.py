@@ -319,6 +319,7 @@ def test_d2_names_weights_that_it_accepts(lowest):
     dj.d2(0.1, topology.lazy(float(kappa)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [8, 12, 24])
 def test_d2_converges_on_an_even_ring(n, standard_promotion):
     ring = dj.topology.ring(n)

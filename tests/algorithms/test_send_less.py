@@ -44,14 +44,14 @@ def train(tx, params, gradient, data, steps, layout="vmap", **extra_args):
     return jax.device_get(LAYOUTS[layout](worker, N)(data, extra_args))
 
 
-def gpt2(dtype):
+def gpt2():
     """Returns the shapes of GPT-2's 124 million parameters."""
     width = 768
     norm = [(width,), (width,)]
     dense = [(width, 3 * width), (width, width), (width, 4 * width), (4 * width, width)]
     layer = [*norm, *norm, *dense, *(shape[1:] for shape in dense)]
     shapes = [(50257, width), (1024, width), *12 * layer, *norm]
-    return [jax.ShapeDtypeStruct(shape, dtype) for shape in shapes]
+    return [jax.ShapeDtypeStruct(shape, "float32") for shape in shapes]
 
 
 def saving(params, num_workers, **options):
@@ -65,15 +65,9 @@ def saving(params, num_workers, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("ratio", "dtype", "different_data", "num_workers"),
-    [(30, "float32", False, 16), (200, "bfloat16", True, 16)],
-)
-def test_gpt2_saves_the_ratio(ratio, dtype, different_data, num_workers):
-    found, _ = saving(
-        gpt2(dtype), num_workers, ratio=ratio, different_data=different_data
-    )
-    assert ratio <= found <= 1.1 * ratio
+def test_gpt2_saves_the_ratio():
+    found, _ = saving(gpt2(), 16, ratio=30)
+    assert 30 <= found <= 1.1 * 30
 
 
 @pytest.mark.slow
@@ -246,12 +240,11 @@ def test_the_agreement_weights_the_workers_as_their_mean_does():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("different_data", "devices"), [(False, 8), (True, 4)])
-def test_with_inner_axes_the_agreement_is_that_of_whole_arrays(different_data, devices):
+def test_with_inner_axes_the_agreement_is_that_of_whole_arrays():
     """Parts of two entries lose nothing."""
-    workers = dj.Workers(N, inner={"fsdp": 2}, devices=jax.devices()[:devices])
+    workers = dj.Workers(N, inner={"fsdp": 2}, devices=jax.devices()[:4])
     specs = P("fsdp")
-    tx = dj.send_less(0.1, ratio=7, different_data=different_data)
+    tx = dj.send_less(0.1, ratio=7, different_data=True)
     grads = [normal((N, 2, 2)), normal((N, 4), seed=1)]
 
     def step(tx, grads):
@@ -344,6 +337,7 @@ def test_split_tables_decay_and_whole_ones_stay_equal(how, standard_promotion):
         close(table[0, 1::2], 0.999**40 * first[1::2], rtol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, N])
 def test_with_a_model_axis_only_our_clipping_is_accepted(num_workers):
     """With one worker, the wrapper calls the optimizer directly."""

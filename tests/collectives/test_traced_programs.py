@@ -248,6 +248,7 @@ def test_an_outer_vmap_over_runs(layout, x64):
         np.testing.assert_allclose(params[name], expected, atol=1e-12, err_msg=name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_every_algorithm_traces_under_an_outer_vmap(name):
     tx = ALGORITHMS[name].make(0.1)

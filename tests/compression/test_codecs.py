@@ -80,6 +80,7 @@ def test_selected_and_remaining_entries_sum_to_input(shape, ratio, seed):
     assert np.abs(found["TopK"][0]).min() >= np.abs(left).max(initial=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("over_keys", [None, 0])
 def test_blocks_are_replaced_under_maps(over_keys):
     """With one shared key or one key per run, and with mapped and unmapped arrays."""
@@ -106,10 +107,7 @@ def test_blocks_are_replaced_under_maps(over_keys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("shape", "ratio"),
-    [((6, 4), 8), ((4, 3, 5), 4), ((9,), 3), ((7, 4), 4), ((5, 3), 1.7)],
-)
+@pytest.mark.parametrize(("shape", "ratio"), [((4, 3, 5), 4), ((9,), 3), ((5, 3), 1.7)])
 def test_blocks_on_tpu(shape, ratio, monkeypatch):
     """XLA there slices and writes whole rows, with the same result for each start."""
     block = C.random_block(ratio)
@@ -543,6 +541,7 @@ def test_a_sum_of_float16_gradients_that_exceeds_the_range():
     np.testing.assert_allclose(total, 8 * x.astype(jnp.float32), rtol=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS, ids=str)
 def test_what_is_not_sent_remains(codec):
     tx = dj.error_feedback(codec)

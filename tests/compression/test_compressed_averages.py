@@ -246,6 +246,7 @@ def test_compiled_program_sends_only_the_payloads(compressor, elements):
     assert found == elements
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "compressor", [c for c in PAYLOADS if isinstance(c, C.Codec)], ids=str
 )

@@ -24,20 +24,7 @@ def test_every_compressor_is_listed():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "compressor",
-    [
-        C.low_rank(2),
-        C.arc_top_k(4, rank=2),
-        C.sign(),
-        C.quantize(3, stochastic=False),
-        C.block_quantize(1, block=32),
-        C.chunked_top_k(4, chunk=32, bits=2),
-        C.bidirectional(C.block_quantize(2)),
-        C.cosine_top_k(2, tile=4, divided_by="senders"),
-    ],
-    ids=str,
-)
+@pytest.mark.parametrize("compressor", COMPRESSORS, ids=str)
 def test_a_power_of_two_scales_the_result(compressor):
     """The squares of the scaled entries are outside the range of float32."""
 

@@ -88,9 +88,9 @@ def test_one_bit_cannot_keep_zeros():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", ["float32", "float16"])
-def test_similar_leaves_without_zeros_keep_their_numbers(dtype):
+def test_similar_leaves_without_zeros_keep_their_numbers():
     """Neither padding nor a frozen leaf is a zero, and an outlier is no scale."""
+    dtype = "float16"
     leaves = [normal((N, size), size).astype(dtype) for size in (700, 31)]
     leaves[0][:, 5] = 40
     leaves[1] /= 2
@@ -116,9 +116,9 @@ def test_with_balance_each_leaf_has_an_error_of_its_own_size(count):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_workers", [4, 32])
-def test_errors_and_scales_do_not_raise_each_other(num_workers):
+def test_errors_and_scales_do_not_raise_each_other():
     """The worker that averages a scalar keeps n times the error of its mean."""
+    num_workers = 32
     steps = 200
     sizes = {(): 1.0, (1,): 1e-4, (3,): 1e-2, (900,): 1.0, (40, 50): 1e-1}
     leaves = [

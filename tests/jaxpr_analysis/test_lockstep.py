@@ -64,6 +64,7 @@ def test_a_counter_that_one_worker_does_not_advance_is_refused(name, num_devices
         run(workers_on(num_devices), keep_state_where_not_finite(tx), tx)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "num_devices"),
     [

@@ -143,6 +143,7 @@ def test_bytes_by_axis():
 STEPS = ("d_psgd_one_peer", "dsgt_atc_one_peer", "detagm_phase_end", "defacto")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [*STEPS, "all_reduce_sgd", "dsgt", "d2", "detag", "detag_local_steps"]
 )

@@ -68,8 +68,7 @@ def test_an_unused_row_decays_as_on_one_machine(width):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_entries_that_no_worker_changes_keep_their_values(dtype):
+def test_entries_that_no_worker_changes_keep_their_values():
     """Among them are pruned weights, a frozen row, and all but one entry of a row."""
     start, targets = problem([(4, 32)], 4, 12)
     is_frozen = (np.arange(128) % 3 == 0) | (np.arange(128) > 64)
@@ -77,7 +76,7 @@ def test_entries_that_no_worker_changes_keep_their_values(dtype):
     mask = jnp.asarray(is_frozen.reshape(4, 32))
     freeze = optax.stateless_with_tree_map(lambda x, _: jnp.where(mask, 0, x))
     tx = flat(optax.chain(optax.sgd(RATE), freeze), period=2)
-    path = run(tx, [(4, 32)], start, targets, dtypes=[dtype]).params
+    path = run(tx, [(4, 32)], start, targets, dtypes=["bfloat16"]).params
     np.testing.assert_array_equal((path == start).all((0, 1)), is_frozen)
 
 

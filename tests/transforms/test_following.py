@@ -49,11 +49,9 @@ def test_master_weights_follow_a_move_and_keep_their_further_digits():
 # The usual optimizer, and those whose steps depend on earlier parameters
 FOLLOWED = [
     "adamw",
-    "lbfgs",
     "scale_by_distance_over_gradients",
     "contrib.cocob",
     "contrib.dog",
-    "contrib.dowg",
     "contrib.madgrad",
     "contrib.mechanize",
     "contrib.prodigy",

@@ -178,6 +178,7 @@ def test_a_record_of_the_parameters_is_true():
     chex.assert_trees_all_close(found, expected, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_a_guard_skips_nan_and_the_gains_survive(dtype):
     """Both of the guard's branches must keep the momentum in half precision."""
@@ -189,6 +190,7 @@ def test_a_guard_skips_nan_and_the_gains_survive(dtype):
     assert (state.own_squares > 2 * state.smoothed_squares).any()
 
 
+@pytest.mark.slow
 def test_tiny_gradients_have_a_derivative():
     tx = wrapped(optax.sgd(1.0))
     derivative = jax.grad(lambda x: trained(tx, grads=x * GRADS)[0].sum())

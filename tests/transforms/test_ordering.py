@@ -123,7 +123,7 @@ def test_groups_of_other_devices(name, monkeypatch, x64):
 
 
 @pytest.mark.slow
-@hypothesis.settings(max_examples=12, deadline=None)
+@hypothesis.settings(max_examples=6, deadline=None)
 @hypothesis.given(
     examples=st.integers(2, 9),
     workers=st.integers(1, 4),

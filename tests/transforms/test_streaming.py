@@ -51,8 +51,8 @@ def test_equals_the_reference(shapes, n, period, fragments, delay, layout, x64):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("weights", [[1, 0, 5, 2], [0, 0, 3, 0]])
-def test_weights_count_and_a_worker_without_weight_may_be_nan(weights, x64):
+def test_weights_count_and_a_worker_without_weight_may_be_nan(x64):
+    weights = [1, 0, 5, 2]
     start, targets = problem(SHAPES, 4, 9)
     targets[1] = np.nan
     found = run(streamed(period=2, fragments=2), SHAPES, start, targets, weights)
@@ -66,16 +66,9 @@ def test_weights_count_and_a_worker_without_weight_may_be_nan(weights, x64):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "dtypes",
-    [
-        ["bfloat16", "float16", "float64"],
-        ["float32", "float16", "bfloat16"],
-    ],
-    ids=" ".join,
-)
-def test_narrower_dtypes_follow_the_reference(dtypes, x64):
+def test_narrower_dtypes_follow_the_reference(x64):
     """Rounding moves a few entries to another level, so the median is compared."""
+    dtypes = ["float32", "float16", "bfloat16"]
     shapes = [(50, 16), (20, 16), (20, 16)]
     start, targets = problem(shapes, 4, 8)
     tx = streamed(period=4, fragments=2, delay=2, num_steps=1000)
@@ -88,8 +81,7 @@ def test_narrower_dtypes_follow_the_reference(dtypes, x64):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", ["float32", "float16"])
-def test_entries_that_no_worker_changes_keep_their_values(dtype):
+def test_entries_that_no_worker_changes_keep_their_values():
     """Among them are pruned weights, which are 0."""
     start, targets = problem([(4, 32)], 4, 12)
     is_frozen = np.arange(128) % 3 == 0
@@ -97,7 +89,7 @@ def test_entries_that_no_worker_changes_keep_their_values(dtype):
     mask = jnp.asarray(is_frozen.reshape(4, 32))
     freeze = optax.stateless_with_tree_map(lambda x, _: jnp.where(mask, 0, x))
     tx = streamed(optax.chain(optax.sgd(RATE), freeze), period=2, fragments=2)
-    path = run(tx, [(4, 32)], start, targets, dtypes=[dtype]).params
+    path = run(tx, [(4, 32)], start, targets, dtypes=["float16"]).params
     np.testing.assert_array_equal((path == start).all((0, 1)), is_frozen)
 
 

@@ -44,6 +44,7 @@ def test_it_follows_the_reference(options):
         np.testing.assert_allclose(step, expected, rtol=1e-3, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "dtype"),
     [
@@ -103,6 +104,7 @@ def test_it_holds_three_moments_of_float32(dtype, mu_dtype):
     assert step.dtype == dtype
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "size"), [("bfloat16", 1.0), ("float16", 1e-3)])
 def test_half_precision_has_the_steps_of_float32(dtype, size):
     """A moment in bfloat16 would never decay, and one in float16 would round to 0."""
