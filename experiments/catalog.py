@@ -1,6 +1,5 @@
 """The algorithms that the experiments compare, by their names in tables and figures."""
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -17,7 +16,6 @@ class Entry(NamedTuple):
     make: Callable[[Any], optax.GradientTransformation]  # from a learning rate
     levels: Mapping[str, int] | None = None  # worker axes, if there are several
     waits: bool = True  # whether it waits for slow workers; otherwise they skip steps
-    delay: int = 0  # steps during which an exchange may be under way
     # A name that entries share if they differ only in the model that they evaluate.
     trajectory: str = ""
     own_setting: Mapping[str, Any] = {}  # fields in which its `Setting` differs
@@ -38,17 +36,6 @@ def select(entries: Mapping[str, Entry], names: Sequence[str]) -> dict[str, Entr
     """
     check_among("algorithms", names, entries)
     return {name: entries[name] for name in names or entries}
-
-
-def phase_length(topology: dj.topology.Topology) -> int:
-    r"""DeTAG's rounds per phase, :math:`\lceil \log(n) / (4\sqrt{1-\lambda}) \rceil`.
-
-    The paper's choice, which we know only from memory, grows like twice this number. In
-    tuning runs on digits, half of that choice and less performed better: a longer phase
-    improves consensus, but leaves fewer optimizer steps.
-    """
-    rounds = math.log(topology.num_workers) / (4 * math.sqrt(topology.spectral_gap))
-    return max(1, math.ceil(rounds))
 
 
 def decentralized(topology: dj.topology.Topology, rounds: int) -> dict[str, Entry]:

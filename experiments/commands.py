@@ -17,20 +17,10 @@ from experiments.papers.apam import command as apam
 from experiments.papers.d_grab import command as d_grab
 from experiments.papers.def_a import command as def_a
 from experiments.papers.detag import command as detag
-from experiments.papers.detag import synthetic
 from experiments.papers.detag.spectral_gap import command as spectral_gap
 from experiments.papers.mll_sgd import command as mll_sgd
-from experiments.quality import flat, pace, sizes, slow_links
-from experiments.relatives import (
-    async_diloco,
-    beer,
-    compare,
-    faults,
-    hostile,
-    language,
-    one_label,
-    published,
-)
+from experiments.quality import flat, pace, slow_links
+from experiments.relatives import async_diloco, compare, hostile, published
 from experiments.reproduce import options as reproduce
 from experiments.settings import RunOptions
 from experiments.suite import options as suite
@@ -50,25 +40,19 @@ COMMANDS: dict[str, tuple[type, Callable[..., Any]]] = {
     "reproduce": (reproduce.Reproduce, _imported_late("reproduce.command")),
     "apam": (apam.Apam, apam.run),
     "async-diloco": (async_diloco.AsyncDiLoCo, async_diloco.run),
-    "beer": (beer.Beer, beer.run),
     "claims": (claims.Claims, claims.run),
     "compare": (compare.Compare, compare.run),
     "d-grab": (d_grab.DGraB, d_grab.run),
     "def": (def_a.ErrorFeedback, def_a.run),
     "detag": (detag.DeTAG, detag.run),
-    "faults": (faults.Faults, faults.run),
     "hostile": (hostile.Hostile, hostile.run),
-    "language": (language.Language, language.run),
     "mll-sgd": (mll_sgd.MultiLevel, mll_sgd.run),
-    "one-label": (one_label.OneLabel, one_label.run),
     "pace": (pace.Pace, pace.run),
     "published": (published.Published, published.run),
-    "sizes": (sizes.Sizes, sizes.run),
     "flat": (flat.Flat, flat.run),
     "spectral-gap": (spectral_gap.SpectralGap, spectral_gap.run),
     "successors": (successors.Successors, successors.run),
     "suite": (suite.Suite, _imported_late("suite.command")),
-    "synthetic": (synthetic.Synthetic, synthetic.run),
     "tables": (named_runs.Tables, named_runs.run),
     "worth": (slow_links.Worth, slow_links.run),
 }

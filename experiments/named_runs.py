@@ -1,6 +1,6 @@
 """The long runs behind the measurements of the documentation, by name.
 
-`python -m experiments tables order-lenet` executes one of them, and continues it after
+`python -m experiments tables herding` executes one of them, and continues it after
 an interruption. With `--write docs`, it also writes its tables into the pages.
 """
 
@@ -68,7 +68,6 @@ RUNS = {
     "worth": Run("worth", ("all_reduces", "worth")),
     "flat": Run(f"flat --data-dir {FOLDER}", ("all_reduces", "worth")),
     "pace": Run("pace", ("all_reduces", "worth")),
-    "sizes": Run("sizes", ("all_reduces", "worth")),
     **{f"claims-{x}": _claims(x) for x in ("def", "apam", "mll-sgd")},
     "claims-d-grab": _claims("d-grab", "d_grab.png"),
     "compare": Run("compare", ("compare",), (("compare.png", "compare.png"),)),
@@ -88,26 +87,7 @@ RUNS = {
     "spectral-gap": Run(
         "spectral-gap", ("slopes",), (("spectral_gap.png", "spectral_gap.png"),)
     ),
-    "synthetic": Run("synthetic"),
-    "def-digits": Run("def"),
-    "def-a-cifar10": Run(
-        f"def --data-dir {FOLDER} --algorithms DEF DEF-A --ratios 64 --rates 0.05 "
-        "--weight-decay 0.0005 --seeds 3 --early 1 --dataset cifar10 --model lenet "
-        "--iterations 600 --evaluations 12"
-    ),
-    "beer": Run(f"beer --data-dir {FOLDER}"),
-    "faults": Run("faults", ("summary",)),
     "hostile": Run("hostile", ("summary",)),
-    "language": Run(
-        f"language --text shakespeare --data-dir {FOLDER} "
-        "--rates 0.0025 0.005 0.01 0.02 0.04",
-        ("language",),
-    ),
-    "language-wikitext2": Run(
-        f"language --text wikitext2 --data-dir {FOLDER} --vocabulary 1000 "
-        "--rates 0.0025 0.005 0.01 0.02 0.04 0.08",
-        ("language",),
-    ),
     "mll-mnist": Run(
         f"mll-sgd --dataset mnist --data-dir {FOLDER} --parts hierarchy rates "
         "--steps-per-tick 2 --batch-size 40 --evaluations 200",
@@ -119,25 +99,12 @@ RUNS = {
     "federated": Run(
         f"published --data-dir {FOLDER} --studies federated --seeds 1", ("federated",)
     ),
-    "one-label": Run(f"published --data-dir {FOLDER} --studies one-label --seeds 2"),
-    "one-label-causes": Run(
-        f"one-label --data-dir {FOLDER} --seeds 8", ("one-label-causes",)
-    ),
     "beer-mnist": Run(
         f"published --data-dir {FOLDER} --studies beer --seeds 1", ("beer",)
     ),
     "apam-mnist": Run(f"published --data-dir {FOLDER} --studies apam --seeds 1"),
     "successors": Run(f"successors --data-dir {FOLDER}", ("successors",)),
     "herding": Run("d-grab --parts herding --draws 5", ("herding",)),
-    "order-logistic-digits": Run(
-        f"{_TRAINING} logistic --workers 4 16 64 --epochs 30 "
-        "--rates 0.05 0.1 0.2 0.4 0.8 1.6 3.2 6.4",
-        ("logistic_digits",),
-    ),
-    "order-successor": Run(
-        f"{_TRAINING} logistic --workers 1 4 16 --epochs 30 --methods D-GraB KH-SGD "
-        "--rates 0.025 0.05 0.1 0.2 0.4 0.8 1.6"
-    ),
     "order-logistic-a9a": Run(
         f"{_TRAINING} logistic --source a9a --data-dir {FOLDER} --workers 4 16 64 "
         "--epochs 10 --rates 0.0016 0.003 0.006 0.0125 0.025 0.05 0.1 0.2 0.4 0.8",
@@ -153,13 +120,6 @@ RUNS = {
         "--rates 0.04 0.08 0.16 0.32 0.64 1.28 2.56 5.12",
         ("forecast_m4",),
     ),
-    "order-lstm": Run(
-        f"{_TRAINING} lstm --examples 640 --epochs 8 --rates 0.5 1 2 4 8 --workers 4"
-    ),
-    "order-lenet": Run(
-        f"{_TRAINING} lenet --workers 4 16 --epochs 12 "
-        "--rates 0.01 0.02 0.05 0.1 0.2 0.4"
-    ),
     "order-lstm-wikitext2": Run(
         f"{_LONGER} lstm --source wikitext2 --examples 2048 --workers 4 16 64 "
         "--epochs 30 --rates 0.5 1 2 4",
@@ -169,14 +129,6 @@ RUNS = {
         f"{_LONGER} transformer --source wikitext2 --examples 2048 --workers 4 16 "
         "--epochs 12 --rates 0.05 0.1 0.2 0.4",
         ("transformer_wikitext2",),
-    ),
-    "order-cifar10": Run(
-        f"{_LONGER} lenet --source cifar10 --workers 4 16 --epochs 12 "
-        "--rates 0.02 0.04 0.08 0.16 0.32"
-    ),
-    "order-mnist": Run(
-        f"{_LONGER} lenet --source mnist --examples 4000 --workers 16 --epochs 8 "
-        "--rates 0.05 0.1 0.2 0.4"
     ),
     "delay-logistic": Run(f"{_DELAY} logistic --rate 0.01"),
     "delay-lenet": Run(

@@ -49,7 +49,7 @@ class Network:
         levels = worker_axes(entry.levels, num_workers)
         link = wall_clock.Link(self.latency_ms / 1e3, self.bandwidth_mbit * 1e6 / 8)
         links = dict.fromkeys(levels, link)
-        found = wall_clock.finish_times(compute, log, levels, links, entry.delay)
+        found = wall_clock.finish_times(compute, log, levels, links)
         return found.max(1)
 
 

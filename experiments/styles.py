@@ -58,7 +58,6 @@ DASHES = {"solid": "-", "dash": "--", "dot": ":", "dashdot": "-."}
 BASELINE = "baseline"
 BASELINES = (
     "all-reduce SGD",
-    "all-reduce AdamW",
     "dense SGD",
     "distributed SGD",
     "D-RR",
@@ -73,10 +72,6 @@ FAMILIES: dict[str, tuple[str, ...]] = {
     "compressed gossip": ("CHOCO-SGD", "BEER"),
     "local updates": (
         *("Local SGD", "SlowMo", "DiLoCo", "HL-SGD", "MLL-SGD", "SCAFFOLD", "MTGC"),
-    ),
-    "low communication": ("Streaming DiLoCo", "SparseLoCo", "NoLoCo", "SPARTA", "DeMo"),
-    "low communication, Muon": (
-        *("MuLoCo", "sparse MuLoCo", "1-bit MuLoCo", "all-reduce Muon"),
     ),
     "example orders": ("D-GraB", "ID-GraB, pairs", "ID-GraB, mean", "KH-SGD"),
     "asynchronous": ("asynchronous AMSGrad", "asynchronous SGD", "synchronous AMSGrad"),

@@ -34,10 +34,9 @@ from benchmarks.race.machine import LONGEST_START
 from benchmarks.race.simulation import simulate, sparse_megabytes, texts
 from benchmarks.race.task import (
     MACHINES,
-    MAIN,
     MOST_STEPS,
     STEP_SECONDS,
-    TASKS,
+    TASK,
     TUNING_SEED,
 )
 from benchmarks.sites.bucket import Bucket
@@ -165,8 +164,7 @@ def run(
     options: argparse.Namespace,
 ) -> Outcome:
     """Runs a heat."""
-    task = TASKS[options.task]
-    text = texts(task, options.dictionary_dir)
+    text = texts(options.dictionary_dir)
     slowness = [1] * (MACHINES + 1)
     kills = {}
     if condition.is_disturbed:
@@ -181,7 +179,7 @@ def run(
 
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        first = jax.jit(model_of(task).init)(jax.random.key(seed), text.test[0][:1])
+        first = jax.jit(model_of(TASK).init)(jax.random.key(seed), text.test[0][:1])
         arrays: Any = flatten_dict(first["params"], sep="/")
         np.savez(folder / "first.npz", **arrays)
         np.save(folder / "rows.npy", _rows(text.batches(seed, MOST_STEPS)))
@@ -194,7 +192,6 @@ def run(
             # The padding sleeps in a thread of XLA, which must not be the only one.
             variables = {"XLA_FLAGS": FAST_COMPILING, "PJRT_NPROC": "4"}
         order = {
-            "task": options.task,
             "program": program,
             "settings": settings,
             "addresses": [hosts.address(i) for i in range(MACHINES)],
@@ -219,7 +216,7 @@ def run(
             start(MACHINES)  # on the bucket's host
         megabytes = _supervise(start, hosts, kills, folder) / saving
         with np.load(folder / "0.npz") as model:
-            tested = task, dict(model), _rows(text.test).astype(int)
+            tested = TASK, dict(model), _rows(text.test).astype(int)
             loss = float(jax.jit(loss_fn, static_argnums=0)(*tested))
         seconds = float((folder / "0.seconds").read_text())
         logs = [np.loadtxt(folder / f"{i}.steps") for i in range(MACHINES)]
@@ -270,7 +267,6 @@ def main() -> None:
     parser.add_argument("--condition", choices=CONDITIONS, default="distant")
     parser.add_argument("--set", nargs="+", default=[], metavar="NAME=VALUE")
     parser.add_argument("--seed", type=int, default=TUNING_SEED)
-    parser.add_argument("--task", choices=TASKS, default=MAIN)
     parser.add_argument("--simulate", action="store_true")
     parser.add_argument("--logs", type=Path, help="folder to keep the machines' files")
     add_options(parser)
@@ -284,11 +280,11 @@ def main() -> None:
                 f"the loss of {options.entrant} depends on the network: leave out "
                 "--simulate."
             )
-        task, steps = TASKS[options.task], settings["steps"]
+        steps = settings["steps"]
         loss = simulate(
-            task, entrant.program, settings, options.seed, options.dictionary_dir
+            TASK, entrant.program, settings, options.seed, options.dictionary_dir
         )
-        sent = sparse_megabytes(task, settings) if "kept" in settings else 0.0
+        sent = sparse_megabytes(TASK, settings) if "kept" in settings else 0.0
         seconds = steps * STEP_SECONDS + 8 * sent / condition.mbit
         print(json.dumps(Outcome(steps, loss, seconds, 2 * sent, 0)._asdict()))
         return

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks.race.task import STEP_SECONDS, TASKS, rate_share
+from benchmarks.race.task import STEP_SECONDS, TASK, rate_share
 
 LONGEST_START = 1800.0  # seconds
 
@@ -38,7 +38,7 @@ class Machine:
         self._folder = Path(sys.argv[1])
         self.number = int(sys.argv[2])
         order = json.loads((self._folder / "order.json").read_text())
-        self.task = TASKS[order["task"]]
+        self.task = TASK
         self.program = order["program"]
         self.settings = order["settings"]
         self.addresses = order["addresses"]

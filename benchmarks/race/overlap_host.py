@@ -12,7 +12,7 @@ import optax
 
 import decentral_jax as dj
 from benchmarks.race.jax_model import CLIP, adamw, model_of, padded
-from benchmarks.race.task import BATCH, CONTEXT, MAIN, TASKS
+from benchmarks.race.task import BATCH, CONTEXT, TASK
 from experiments.quality.data import VOCABULARY
 from experiments.quality.training import loss_of
 
@@ -25,7 +25,7 @@ class Trainer:
         os.environ["PJRT_NPROC"] = "4"
         answers.join()
         workers = dj.Workers(answers.SIZE)
-        self._model = model_of(TASKS[MAIN])
+        self._model = model_of(TASK)
         shape = answers.SIZE, BATCH, CONTEXT + 1
         rows = np.random.default_rng(0).integers(VOCABULARY, size=shape, dtype="int32")
         self._rows = workers.shard(rows)

@@ -18,7 +18,7 @@ from benchmarks.race.entrants import (
     SLOW_LINKS,
 )
 from benchmarks.race.heat import Outcome
-from benchmarks.race.task import MAIN, TASKS
+from benchmarks.race.task import TASK
 from experiments import report, styles
 from experiments.text_table import Table
 
@@ -65,7 +65,7 @@ def near_target(path: Path = FILE) -> Outcomes:
     """Returns the stored heats that count."""
     outcomes = collections.defaultdict(list)
     for (case, _), heats in stored(path).items():
-        outcomes[case] += [x for x in heats if TASKS[MAIN].is_near(x.loss)]
+        outcomes[case] += [x for x in heats if TASK.is_near(x.loss)]
     return outcomes
 
 
@@ -74,7 +74,7 @@ def at_target(outcomes: Outcomes, case: Case, field: str = "seconds") -> np.ndar
     has_link = ENTRANTS[case.name].program not in (ALONE, PERFECT)
     if not has_link and case.condition in SLOW_LINKS:
         case = case._replace(condition="distant")
-    factor = TASKS[MAIN].length_factor
+    factor = TASK.length_factor
     return np.array(
         [getattr(x, field) * factor(x.loss) for x in outcomes.get(case, [])]
     )
@@ -107,7 +107,7 @@ def table(outcomes: Outcomes) -> Table:
         (_label(name), *(cell(name, *column) for column in columns.values()))
         for name in sorted(ENTRANTS, key=lambda name: not name.endswith(", Muon"))
     ]
-    title = f"Time and traffic to a test loss of {TASKS[MAIN].target}"
+    title = f"Time and traffic to a test loss of {TASK.target}"
     return Table(title, ("program", *columns), [row for row in rows if any(row[1:])])
 
 

@@ -12,7 +12,7 @@ import numpy as np
 from benchmarks.race import heat, results, trials
 from benchmarks.race.heat import Outcome
 from benchmarks.race.results import Case
-from benchmarks.race.task import MAIN, MOST_STEPS, TASKS, Task
+from benchmarks.race.task import MOST_STEPS, TASK
 
 MOST_ATTEMPTS = 4
 
@@ -38,13 +38,13 @@ def _heat(
 
 def to_target(case: Case, seed: int, options: argparse.Namespace) -> Outcome:
     """Returns the first heat that ends near the target, and stores all that it runs."""
-    task, settings = TASKS[MAIN], trials.tuned(case.name, case.condition)
+    settings = trials.tuned(case.name, case.condition)
     heats = results.stored(options.heats).get((case, seed), [])
-    while not (heats and task.is_near(heats[-1].loss)):
+    while not (heats and TASK.is_near(heats[-1].loss)):
         if len(heats) >= MOST_ATTEMPTS:
             raise RuntimeError(f"{case.name} has missed the target {len(heats)} times")
         if heats:
-            steps = min(_next_steps(task, heats), 0.99 * MOST_STEPS)
+            steps = min(_next_steps(heats), 0.99 * MOST_STEPS)
             settings = trials.with_steps(settings, steps)
         heats.append(_heat(case, seed, settings, options))
         results.store(options.heats, case, seed, heats[-1])
@@ -52,9 +52,9 @@ def to_target(case: Case, seed: int, options: argparse.Namespace) -> Outcome:
     return heats[-1]
 
 
-def _next_steps(task: Task, misses: list[Outcome]) -> float:
+def _next_steps(misses: list[Outcome]) -> float:
     """Interpolates between heats on both sides of the target, or else extrapolates."""
     losses, steps = np.transpose(sorted((x.loss, x.steps) for x in misses))
-    if losses[0] < task.target < losses[-1]:
-        return float(np.exp(np.interp(task.target, losses, np.log(steps))))
-    return misses[-1].steps * task.length_factor(misses[-1].loss)
+    if losses[0] < TASK.target < losses[-1]:
+        return float(np.exp(np.interp(TASK.target, losses, np.log(steps))))
+    return misses[-1].steps * TASK.length_factor(misses[-1].loss)

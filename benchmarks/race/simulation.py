@@ -28,10 +28,10 @@ CHUNK = 4096  # entries, among which SparseLoCo chooses
 
 
 @functools.cache
-def texts(task: Task, dictionary: Path) -> data.Data:
+def texts(dictionary: Path) -> data.Data:
     """Returns the text of all machines. A seed's batches are the same in every run."""
     folders = data.Folders(dictionary, dictionary)
-    whole = data.texts(task.text, CONTEXT, folders, MACHINES)
+    whole = data.texts(CONTEXT, folders, MACHINES)
     drawn = functools.lru_cache(1)(lambda seed: whole.batches(seed, MOST_STEPS))
 
     def batches(seed: int, steps: int) -> data.Examples:
@@ -84,7 +84,7 @@ def simulator(
     """
     machines = 1 if program == ALONE else MACHINES
     count = settings.get("accumulate", 1)
-    single = texts(task, dictionary)
+    single = texts(dictionary)
 
     def accumulated(seed: int, updates: int) -> data.Examples:
         shape = MACHINES, updates, -1, CONTEXT

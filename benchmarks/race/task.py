@@ -1,6 +1,6 @@
 """What every program of the race trains. It imports neither JAX nor PyTorch."""
 
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 MACHINES = 8
 STEP_SECONDS = 0.1  # to which every step is padded
@@ -21,9 +21,8 @@ WARMUP = 0.05  # share of the steps, after which the rate falls linearly to 0
 
 
 class Task(NamedTuple):
-    """A transformer that learns the characters of a text."""
+    """A transformer that learns the characters of the dictionary."""
 
-    text: Literal["dictionary", "python"]
     width: int
     layers: int
     heads: int
@@ -39,14 +38,8 @@ class Task(NamedTuple):
         return 2 ** ((loss - self.target) / self.fall_per_doubling)
 
 
-MAIN = "dictionary"
-HELD_OUT = "code"
-TASKS = {
-    # 108,000 parameters. The fall is 0.09 for one machine, and up to 0.19 for others.
-    MAIN: Task("dictionary", 64, 2, 4, target=1.69, fall_per_doubling=0.13),
-    # 122,000 parameters. No setting of any program was chosen on this task.
-    HELD_OUT: Task("python", 56, 3, 4, target=1.725, fall_per_doubling=0.13),
-}
+# 108,000 parameters. The fall is 0.09 for one machine, and up to 0.19 for others.
+TASK = Task(width=64, layers=2, heads=4, target=1.69, fall_per_doubling=0.13)
 
 
 def rate_share(step: int, steps: int) -> float:

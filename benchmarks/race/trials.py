@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks.race.entrants import ENTRANTS
-from benchmarks.race.task import MAIN, TASKS
+from benchmarks.race.task import TASK
 
 FILE = Path(__file__).with_name("trials.csv")
 
@@ -41,7 +41,7 @@ def tuned(name: str, condition: str) -> dict[str, Any]:
     own = of(name, condition)
     if tried := own or of(name, "distant"):
         best = min(tried, key=lambda trial: trial.loss)
-        steps = best.steps * TASKS[MAIN].length_factor(best.loss)
+        steps = best.steps * TASK.length_factor(best.loss)
         rate, decay = entrant.tunes
         settings |= {"steps": steps, rate: best.rate, decay: best.decay}
     if not own:

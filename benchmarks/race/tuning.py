@@ -14,7 +14,7 @@ from pathlib import Path
 from benchmarks.race import trials
 from benchmarks.race.entrants import ENTRANTS, SLOW_LINKS
 from benchmarks.race.simulation import simulator
-from benchmarks.race.task import MAIN, TASKS, TUNING_SEED
+from benchmarks.race.task import TASK, TUNING_SEED
 from experiments.support import command
 
 RATE_FACTOR = 1.5
@@ -32,7 +32,7 @@ def tune(name: str, link: str, dictionary: Path) -> None:
     """Runs and stores those of an entrant's five trials that are missing."""
     entrant = ENTRANTS[name]
     settings = entrant.settings_for(link)
-    train = simulator(TASKS[MAIN], entrant.program, settings, dictionary)
+    train = simulator(TASK, entrant.program, settings, dictionary)
     losses = {(x.rate, x.decay): x.loss for x in trials.of(name, link)}
 
     def loss(rate: float, decay: float) -> float:

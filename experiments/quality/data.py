@@ -1,11 +1,9 @@
 """The data of the tasks: texts that no worker sees twice, and images."""
 
 import functools
-import sys
-import sysconfig
 from collections.abc import Callable
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -19,7 +17,6 @@ BATCH_IMAGES = 4
 TEST_TEXTS = 2048  # examples, or a tenth of a shorter text
 
 Examples = tuple[np.ndarray, np.ndarray]  # inputs and labels
-Text = Literal["dictionary", "python"]
 
 
 class Folders(NamedTuple):
@@ -37,38 +34,23 @@ class Data(NamedTuple):
     test: Examples
 
 
-def _standard_library() -> bytes:
-    """Returns the source of this Python's own modules."""
-    folder = Path(sysconfig.get_path("stdlib"))
-    return b"".join(
-        path.read_bytes()
-        for name in sorted(sys.stdlib_module_names)
-        for path in sorted(
-            [*folder.glob(f"{name}.py"), *folder.glob(f"{name}/**/*.py")]
-        )
-    )
-
-
 @functools.cache
-def _tokens(folders: Folders, name: Text) -> np.ndarray:
-    """Reads a text as tokens."""
-    if name == "dictionary":
-        try:
-            _, content = files.read_file(folders.dictionary, "dictd", "gcide.dict.dz")
-        except MissingFileError:
-            raise MissingFileError(
-                f"dictionary_dir='{folders.dictionary}' holds no gcide.dict.dz: "
-                "install Debian's package dict-gcide, or pass its folder."
-            ) from None
-    else:
-        content = _standard_library()
+def _tokens(folders: Folders) -> np.ndarray:
+    """Reads the dictionary as tokens."""
+    try:
+        _, content = files.read_file(folders.dictionary, "dictd", "gcide.dict.dz")
+    except MissingFileError:
+        raise MissingFileError(
+            f"dictionary_dir='{folders.dictionary}' holds no gcide.dict.dz: "
+            "install Debian's package dict-gcide, or pass its folder."
+        ) from None
     codes = np.frombuffer(content, np.uint8)
     return np.where((codes < 32) | (codes > 126), 127, codes) - 32
 
 
-def texts(name: Text, context: int, folders: Folders, workers: int) -> Data:
-    """Cuts a text into examples. The test examples are a random part of them."""
-    tokens = _tokens(folders, name)
+def texts(context: int, folders: Folders, workers: int) -> Data:
+    """Cuts the dictionary into examples, of which a random part is for testing."""
+    tokens = _tokens(folders)
     count = len(tokens) // (context + 1)
     rows = tokens[: count * (context + 1)].reshape(count, context + 1)
     rows = np.random.default_rng(0).permutation(rows)
@@ -81,7 +63,7 @@ def texts(name: Text, context: int, folders: Folders, workers: int) -> Data:
         shape = workers, steps, BATCH_TEXTS
         if np.prod(shape) > len(train):
             raise UsageError(
-                f"the text {name!r} has {len(train):,} examples, and a run that "
+                f"the dictionary has {len(train):,} examples, and a run that "
                 f"repeats none needs {np.prod(shape):,}: pass the whole text, or a "
                 "smaller length."
             )

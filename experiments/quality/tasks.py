@@ -27,7 +27,7 @@ class Task(NamedTuple):
 
 LANGUAGE = Task(
     Transformer(VOCABULARY, width=32, heads=2),
-    partial(texts, "dictionary", 32),
+    partial(texts, 32),
     partial(optimizers.adamw, b2=0.95),
     rate=0.01,
     steps=2400,

@@ -37,7 +37,7 @@ COUNTS = (1, 2, 4, 8)
 # differences between seeds would decide the worth.
 CLEAR_GAIN = 0.01
 
-_SHORT_TEXTS = functools.partial(texts, "dictionary", 16)
+_SHORT_TEXTS = functools.partial(texts, 16)
 LONG_TASKS = {
     "language": LANGUAGE,
     "language-sgd": LANGUAGE._replace(

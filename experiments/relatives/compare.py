@@ -21,8 +21,7 @@ class Compare(settings.ComparisonOptions):
     rounds: int = 4
     """DeTAG's rounds per phase; 4 was best of 4, 6, and 11 in the default setting."""
     algorithms: tuple[str, ...] = ()
-    """Names of the algorithms to run, as in the table; all if not given. DEF and DEF-A
-    train alike, and either name selects both."""
+    """Names of the algorithms to run, as in the table; all if not given."""
     # The models are a thousand times smaller than those of users, and so is the link.
     network: settings.Network = dataclasses.field(
         default_factory=lambda: settings.Network(bandwidth_mbit=0.8)

@@ -18,8 +18,7 @@ import decentral_jax as dj
 from experiments import report, settings
 from experiments.catalog import Entry
 from experiments.errors import UsageError, from_options
-from experiments.relatives.faults import compare_each
-from experiments.training import results
+from experiments.training import results, resuming
 
 
 @dataclasses.dataclass
@@ -71,15 +70,21 @@ def run(options: Hostile, output: report.Output) -> dict[int, list[results.Resul
         clipped = dj.clipped_gossip(torus, radius=radius)
         exchanges[f"clipped gossip, {radius:g}"] = clipped
     exchanges["trimmed gossip"] = dj.trimmed_gossip(torus)
-    runs = {}
+    memory = resuming.memory(options)
+    found, rows = {}, []
     for hostile in options.hostile:
         chosen = spaced(hostile, options.workers)
         entries = {
             name: Entry(_algorithm(exchange, chosen))
             for name, exchange in exchanges.items()
         }
-        runs[hostile] = entries, setting._replace(hostile=chosen)
-    found, rows = compare_each("hostile", runs, options, output)
+        title = f"{hostile} of {options.workers} hostile"
+        found[hostile] = results.run_all(
+            entries, setting._replace(hostile=chosen), output.progress, title, memory
+        )
+        table = report.comparison(found[hostile], f"{title}, {options.dataset}")
+        output.table(f"hostile_{hostile}", table)
+        rows += results.rows(found[hostile], hostile=hostile)
     cells = {f"{hostile} hostile": of_these for hostile, of_these in found.items()}
     title = f"{options.dataset}, {options.workers} workers on a torus"
     output.table("summary", report.summary(cells, title))

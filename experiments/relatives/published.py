@@ -12,7 +12,6 @@
 import dataclasses
 from typing import Literal
 
-import jax.numpy as jnp
 import numpy as np
 import optax
 
@@ -28,11 +27,10 @@ from experiments.training.studies import (
     BatchNormCNN,
     DropoutCNN,
     NarrowLeNet,
-    RandomBiasLeNet,
     Study,
 )
 
-Name = Literal["equitopo", "federated", "one-label", "beer", "apam"]
+Name = Literal["equitopo", "federated", "beer", "apam"]
 
 
 @dataclasses.dataclass
@@ -156,82 +154,8 @@ def federated(labels: np.ndarray, shorter: int) -> Study:
         "FedAvg, equal data": (average, equal, "99.09 ± 0.05"),
         "FedAvg, 2 labels per client": (average, two_labels, "96.86 ± 0.30"),
     }
-    title = "Federated averaging, 10 clients, 50 rounds of 10 epochs"
-    return _of_clients(title, period, runs)
-
-
-def one_label(labels: np.ndarray, shorter: int) -> Study:
-    """Returns federated learning between clients that have one label each.
-
-    As in the published runs, the initial biases are random, each round begins without
-    momentum, and clients with more images have more weight, except in `dj.scaffold`.
-    Unlike there, all clients take equally many steps. FedProx has the authors' default
-    strength; they publish the best of four. A seed takes 75 CPU minutes, and seeds
-    differ widely: the command `one-label` runs many of them at a smaller scale.
-    """
-    n = 10
-    period = max(1, 940 // shorter)
-    sizes = np.bincount(labels)
-    parts = np.stack(
-        [np.resize(np.flatnonzero(labels == digit), sizes.max()) for digit in range(n)]
-    )
-
-    def client(rate):
-        return _restart_every(period, _client(rate))
-
-    def fedavg(rate):
-        return _weigh_by(sizes, dj.local_sgd(client(rate), period=period))
-
-    def fedprox(rate):
-        proximal = optax.chain(dj.proximal_term(0.01, period=period), client(rate))
-        return _weigh_by(sizes, dj.local_sgd(proximal, period=period))
-
-    def scaffold(rate):
-        return dj.scaffold(client(rate), period=period)
-
-    runs = {
-        "FedAvg": (Entry(fedavg), parts, "19.33 ± 11.82"),
-        "FedProx": (Entry(fedprox), parts, "51.79 ± 26.75"),
-        "SCAFFOLD": (Entry(scaffold), parts, "9.93 ± 0.12"),
-    }
-    title = "Federated learning, 10 clients with one digit each, 50 rounds"
-    return _of_clients(title, period, runs)._replace(model=RandomBiasLeNet())
-
-
-def _restart_every(
-    period: int, optimizer: optax.GradientTransformation
-) -> optax.GradientTransformation:
-    """Returns `optimizer` with a new state in the first step of each period."""
-
-    def init_fn(params):
-        return jnp.zeros([], jnp.int32), optimizer.init(params)
-
-    def update_fn(updates, state, params=None):
-        count, inner_state = state
-        new_state = optimizer.init(updates)
-        inner_state = optax.tree.where(count % period == 0, new_state, inner_state)
-        updates, inner_state = optimizer.update(updates, inner_state, params)
-        return updates, (count + 1, inner_state)
-
-    return optax.GradientTransformation(init_fn, update_fn)
-
-
-def _weigh_by(
-    sizes: np.ndarray, algorithm: optax.GradientTransformationExtraArgs
-) -> optax.GradientTransformation:
-    """Returns `algorithm` with each worker's size as its weight in the average."""
-
-    def update_fn(updates, state, params=None):
-        size = jnp.asarray(sizes, jnp.float32)[dj.worker_index()]
-        return algorithm.update(updates, state, params, worker_weight=size)
-
-    return optax.GradientTransformation(algorithm.init, update_fn)
-
-
-def _of_clients(title: str, period: int, runs: dict) -> Study:
-    """Returns a study of Flower's clients, which average 50 times."""
     return Study(
-        title=title,
+        title="Federated averaging, 10 clients, 50 rounds of 10 epochs",
         model=NarrowLeNet(),
         batch_size=64,
         rate=0.01,
@@ -284,7 +208,6 @@ def beer(labels: np.ndarray, shorter: int) -> Study:
 STUDIES = {
     "equitopo": equitopo,
     "federated": federated,
-    "one-label": one_label,
     "beer": beer,
     "apam": mnist.study,
 }

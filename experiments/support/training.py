@@ -59,9 +59,3 @@ def cross_entropy(model: Any) -> LossFn:
         return optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean()
 
     return loss_fn
-
-
-def next_token_loss(model: Any) -> LossFn:
-    """Returns the mean loss of a Flax Linen language model on sequences of tokens."""
-    loss_fn = cross_entropy(model)
-    return lambda params, tokens: loss_fn(params, (tokens[..., :-1], tokens[..., 1:]))

@@ -1,8 +1,6 @@
 """Published experiments on MNIST: how we describe one, and the authors' networks."""
 
-import math
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import flax.linen as nn
 import jax
@@ -72,38 +70,6 @@ class NarrowLeNet(nn.Module):
         for width in (120, 84):
             x = nn.relu(nn.Dense(width, kernel_init=_INIT)(x))
         return nn.Dense(10, kernel_init=_INIT)(x)
-
-
-class RandomBiasLeNet(NarrowLeNet):
-    """`NarrowLeNet` with PyTorch's initial biases instead of zeros."""
-
-    @nn.nowrap
-    def init(self, rngs: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        """Returns the initial variables, given one PRNG key and an example."""
-        params = super().init(rngs, *args, **kwargs)["params"]
-        keys = iter(jax.random.split(rngs, len(params)))
-
-        def uniform(shape):
-            return jax.random.uniform(next(keys), shape, jnp.float32, minval=-1)
-
-        return {"params": with_random_biases(params, uniform)}
-
-
-def with_random_biases(
-    params: Any, uniform: Callable[[tuple[int, ...]], jax.Array | np.ndarray]
-) -> Any:
-    """Draws the bias of each layer as PyTorch does, uniform in ± fan_in ** -0.5.
-
-    Args:
-      params: A kernel and a bias for each layer.
-      uniform: Function from a shape to new random numbers, uniform in ± 1.
-    """
-    layers = {}
-    for name, layer in params.items():
-        fan_in = layer["kernel"].size // layer["bias"].size
-        bias = uniform(layer["bias"].shape) / math.sqrt(fan_in)
-        layers[name] = layer | {"bias": jnp.asarray(bias, jnp.float32)}
-    return layers
 
 
 class BatchNormCNN(nn.Module):

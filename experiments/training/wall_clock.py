@@ -27,7 +27,6 @@ def finish_times(
     log: Sequence[dj.CommunicationCost],
     levels: Mapping[str, int],
     links: Mapping[str, Link] | None = None,
-    delay: int = 0,
 ) -> np.ndarray:
     r"""Computes when each worker finishes each step.
 
@@ -51,8 +50,6 @@ def finish_times(
       links: Latency and bandwidth of each axis. Exchanges on an axis without a link
         take no time. A collective over several axes takes the highest latency and the
         lowest bandwidth.
-      delay: Number of steps after which the workers need the result of an exchange.
-        They compute in the meantime, but start no other exchange.
 
     Returns:
       Times in seconds, shape `[steps + 1, n]`; the first row is zero.
@@ -61,17 +58,13 @@ def finish_times(
     steps, n = compute.shape
     plans = [[_plan(c, levels, links) for c in cost.collectives] for cost in log]
     clock = np.zeros((steps + 1, n))
-    # When the exchange that begins in each step ends.
-    ends = np.zeros((steps, n))
     for t in range(steps):
-        computed = clock[t] + compute[t]
-        now = np.maximum(computed, ends[t - 1]) if t else computed
+        now = clock[t] + compute[t]
         for needs, seconds in plans[t % len(plans)]:
             # Row i of `needs` lists the workers that worker i waits for, including
             # itself, which also pads the row.
             now = now[needs].max(1) + seconds
-        ends[t] = now
-        clock[t + 1] = np.maximum(computed, ends[t - delay]) if t >= delay else computed
+        clock[t + 1] = now
     return clock
 
 
