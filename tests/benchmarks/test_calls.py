@@ -23,7 +23,6 @@ def test_an_exchange_is_spread_over_its_period(monkeypatch):
     assert found == {"ours": pytest.approx(3)}
 
 
-@pytest.mark.slow
 def test_the_command_prints_each_call_beside_the_baseline(monkeypatch, capsys):
     monkeypatch.setitem(calls.MODELS, "small", calls.Perceptron(4, 1, True))
     words = "calls --leaves small --calls gossip --batch 2 --repeats 1 --compilations 1"

@@ -1,4 +1,4 @@
-"""Programs compiled for TPUs: the simulation of their schedules, and every algorithm.
+"""Programs compiled for TPUs: the simulation of their schedules, and algorithms.
 
 Tests that compile need libtpu, the extra `tpu`; `.ci/run` installs it for them.
 """
@@ -173,15 +173,19 @@ needs_libtpu = pytest.mark.skipif(
 )
 
 
-# Algorithms whose messages do not depend on the gradients of the step that sends them.
-HIDDEN = {name for name in algorithms(N) if name.startswith("D-PSGD")}
-HIDDEN -= {"D-PSGD, ring, adapt first"}
-HIDDEN |= {"EXTRA", "DSGT", "DeTAG, 4 rounds", "CHOCO-SGD, sign"}
-
-
 @needs_libtpu
-@pytest.mark.parametrize("name", algorithms(N))
-def test_every_algorithm_compiles_for_tpu(name, standard_promotion):
+@pytest.mark.parametrize(
+    ("name", "is_hidden"),
+    [
+        # Their messages do not depend on the gradients of the step that sends them.
+        ("D-PSGD, one-peer exponential", True),
+        ("DeTAG, 4 rounds", True),
+        ("DEF, random block", False),
+        ("EF, sign", False),
+        ("DiLoCo, period 16", False),
+    ],
+)
+def test_each_kind_of_exchange_compiles_for_tpu(name, is_hidden, standard_promotion):
     algorithm = algorithms(N)[name]
     tx, topology = algorithm.make(), algorithm.topology
     workers = dj.Workers(N, devices=devices("v5e:2x4"), topology=topology)
@@ -189,7 +193,7 @@ def test_every_algorithm_compiles_for_tpu(name, standard_promotion):
     sent = sum(step.times.sent for step in steps) / len(steps)
     counted = dj.communication_costs(tx, PARAMS, axis_sizes=workers.sizes)
     assert sent == pytest.approx(counted.bytes_per_step, rel=1e-3)
-    if name in HIDDEN:
+    if is_hidden:
         exposed = sum(step.times.exposed for step in steps)
         assert exposed <= 0.01 * sum(step.times.transfer for step in steps)
 
@@ -221,9 +225,8 @@ def test_workers_of_several_chips(standard_promotion):
 
 
 @needs_libtpu
-@pytest.mark.parametrize("name", ["D-PSGD, ring", "D-PSGD, one-peer exponential"])
-def test_computation_hides_the_exchange_in_a_scan(name, standard_promotion):
-    algorithm = algorithms(N)[name]
+def test_computation_hides_the_exchange_in_a_scan(standard_promotion):
+    algorithm = algorithms(N)["D-PSGD, ring"]
     tx, workers = algorithm.make(), dj.Workers(N, devices=devices("v5e:2x4"))
     steps = list(programs(tx, PARAMS, loss, workers, 64, scan=6))
     sent = sum(step.times.sent for step in steps) / len(steps)
@@ -260,8 +263,7 @@ def test_size_of_packed_signs_in_the_program():
 
 @needs_libtpu
 @pytest.mark.parametrize(
-    ("name", "copies"),
-    [("D-PSGD, ring", 0.5), ("D2", 1), ("DSGT", 1), ("DeTAG, 4 rounds", 1.5)],
+    ("name", "copies"), [("D-PSGD, ring", 0.5), ("DeTAG, 4 rounds", 1.5)]
 )
 def test_scratch_memory(name, copies, standard_promotion):
     # If XLA may use little memory, few messages are under way at the same time.

@@ -65,7 +65,6 @@ def test_a_terminated_run_removes_its_network(monkeypatch):
     assert signal.getsignal(signal.SIGTERM) is before
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(
     os.geteuid() != 0 or not all(map(shutil.which, ("ip", "tc"))),
     reason="needs root, ip and tc",

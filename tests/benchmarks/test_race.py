@@ -17,10 +17,8 @@ import pytest
 from benchmarks.race import __main__ as race
 from benchmarks.race import (
     heat,
-    larger,
     machine,
     outer_muon,
-    recipe,
     results,
     search,
     task,
@@ -31,15 +29,12 @@ from benchmarks.race.entrants import CONDITIONS, ENTRANTS
 from benchmarks.race.jax_model import model_of
 from benchmarks.race.results import Case
 from benchmarks.race.simulation import simulate
-from decentral_jax._rules import flat_rule
-from decentral_jax.algorithms._send_less._flat import flat_turns
+from benchmarks.race.task import TASK
 from experiments.errors import UsageError
 from experiments.quality.training import schedule
 
-MAIN = task.TASKS[task.MAIN]
 
-
-def outcome(seconds, loss=MAIN.target, steps=1000):
+def outcome(seconds, loss=TASK.target, steps=1000):
     return heat.Outcome(steps, loss, seconds, 30.0, 0.01)
 
 
@@ -64,7 +59,7 @@ def start_machine(tmp_path, monkeypatch):
     monkeypatch.setattr(machine, "time", clock)
 
     def start(slowness=10, slow_motion=1):
-        order = {"task": task.MAIN, "program": "", "settings": {}, "addresses": []}
+        order = {"program": "", "settings": {}, "addresses": []}
         order |= {"slowness": [slowness], "slow_motion": slow_motion}
         (tmp_path / "order.json").write_text(json.dumps(order))
         started.append(machine.Machine())
@@ -123,7 +118,7 @@ def test_schedules_end_with_an_exchange(name):
 def test_five_trials_choose_the_settings(rate, decay, tmp_path, monkeypatch):
     def loss(seed, **tried):
         distance = np.abs(np.log(np.divide([*tried.values()], (rate, decay)))).sum()
-        return MAIN.target - MAIN.fall_per_doubling + float(distance)
+        return TASK.target - TASK.fall_per_doubling + float(distance)
 
     monkeypatch.setattr(tuning, "simulator", lambda *_: loss)
     monkeypatch.setattr(trials, "FILE", tmp_path / "trials.csv")
@@ -168,7 +163,6 @@ def test_whoever_has_raced_has_had_five_trials():
         assert len(trials.of(name, link) or trials.of(name, "distant")) == 5, name
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("fall", [0.1, 0.3])  # per doubling; the task assumes 0.13
 def test_a_heat_that_misses_the_target_is_repeated_with_another_length(
     fall, monkeypatch, tmp_path
@@ -177,13 +171,13 @@ def test_a_heat_that_misses_the_target_is_repeated_with_another_length(
 
     def run(case, seed, settings, options):
         tried.append(steps := settings["steps"])
-        return outcome(steps, MAIN.target - fall * np.log2(steps / 3000), steps)
+        return outcome(steps, TASK.target - fall * np.log2(steps / 3000), steps)
 
     case = Case("distant", "DDP")
     monkeypatch.setattr(search, "_heat", run)
     options = argparse.Namespace(heats=tmp_path / "heats.csv")
     found = search.to_target(case, 0, options)
-    assert abs(found.loss - MAIN.target) <= task.TOLERANCE
+    assert abs(found.loss - TASK.target) <= task.TOLERANCE
     assert len(tried) > 1
     assert {steps % ENTRANTS["DDP"].distant["accumulate"] for steps in tried} == {0}
 
@@ -203,34 +197,9 @@ def test_only_the_finalists_have_several_seeds_and_only_on_the_slow_links():
     assert heats[Case("distant", "DDP")] == 1
 
 
-def test_on_the_second_task_our_job_has_nothing_of_its_own_tuning(monkeypatch):
-    def tuned(name, link):
-        if name == "one machine, Muon":
-            return {"rate": 1.0, "decay": 0.5, "steps": 400}
-        return {"rate": 7.0, "decay": 7.0, "steps": 7}
-
-    monkeypatch.setattr(trials, "tuned", tuned)
-    expected = {"rate": 8**0.5, "decay": 0.5 / 8, "steps": 100}
-    assert recipe.settings_of("send_less", "Muon") == expected
-    assert recipe.settings_of("torchft", "Muon")["rate"] == 7
-
-
-def test_exact_messages_change_the_rounding_but_not_the_period():
-    common, difference = np.random.default_rng(0).standard_normal((2, 64, 64), "f4")
-
-    def distinct_entries_and_turns():
-        sent = flat_rule.terms_of(flat_rule.change(common, difference), common)
-        return len(np.unique(sent.turns[0])), flat_turns(common, 90, 1000)
-
-    entries, turns = distinct_entries_and_turns()
-    assert entries <= 4
-    with larger.exact_messages():
-        assert distinct_entries_and_turns() == (64, turns)
-
-
 def test_on_the_narrow_link_the_model_needs_four_steps_up_and_down():
     tokens = np.zeros((1, task.CONTEXT), np.int32)
-    params = jax.eval_shape(model_of(MAIN).init, jax.random.key(0), tokens)
+    params = jax.eval_shape(model_of(TASK).init, jax.random.key(0), tokens)
     bits = 2 * 2 * sum(x.size for x in jax.tree.leaves(params))
     link = CONDITIONS["narrow"]
     assert bits / (1e6 * link.mbit) / task.STEP_SECONDS == pytest.approx(4, rel=0.02)
@@ -238,7 +207,7 @@ def test_on_the_narrow_link_the_model_needs_four_steps_up_and_down():
 
 
 def test_the_tables_compare_at_the_same_loss():
-    half_way = MAIN.target + MAIN.fall_per_doubling
+    half_way = TASK.target + TASK.fall_per_doubling
     found = {
         ("distant", "one machine"): [outcome(800)._replace(megabytes=0)],
         ("distant", "sites"): [outcome(190), outcome(200), outcome(105, half_way)],
@@ -302,7 +271,6 @@ with namespaces.Hosts(3) as hosts, internet.far_apart(hosts, 400):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(
     os.geteuid() != 0 or not shutil.which("ip") or not Path("/dev/net/tun").exists(),
     reason="needs root, ip, and tap devices",
@@ -316,12 +284,11 @@ def test_isolated_networks_exist_together_and_delay_all_their_hosts():
     assert all(0.4 <= x < 0.8 for x in seconds)
 
 
-@pytest.mark.slow
 def test_one_machine_can_be_simulated_although_it_sends_nothing(
     tmp_path, standard_promotion
 ):
     text = np.random.default_rng(0).choice(list(b"abcdefgh "), 100_000).astype(np.uint8)
     (tmp_path / "gcide.dict.dz").write_bytes(gzip.compress(text.tobytes() * 160, 1))
     settings = ENTRANTS["one machine"].settings_for("distant") | {"steps": 40}
-    loss = simulate(MAIN, "one machine", settings, 0, tmp_path)
+    loss = simulate(TASK, "one machine", settings, 0, tmp_path)
     assert loss == pytest.approx(np.log(9), abs=0.3)

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import decentral_jax as dj
+from benchmarks.speed.__main__ import PARTS
 from benchmarks.support import versions
 from decentral_jax import launch
 from experiments import catalog, commands, errors
@@ -49,7 +50,7 @@ sys.meta_path.insert(0, Block())
 """
 
 
-@pytest.mark.parametrize("package", ["tyro", "flax", "matplotlib", "plotly", "rich"])
+@pytest.mark.parametrize("package", ["tyro", "flax"])
 def test_without_the_extra_one_line_says_what_to_install(package):
     ended = ran("experiments", "compare", setup=BLOCK.format(package))
     assert ended.returncode == 1
@@ -69,7 +70,6 @@ Distribution.from_name = without
 """
 
 
-@pytest.mark.slow
 def test_without_scikit_learn_one_line_says_what_to_install(tmp_path):
     """The experiments read its digits and its version without importing it."""
     ended = ran("experiments", "papers", "--out", str(tmp_path), setup=NO_SCIKIT_LEARN)
@@ -78,7 +78,6 @@ def test_without_scikit_learn_one_line_says_what_to_install(tmp_path):
     assert line.startswith("error: the experiments need the package scikit-learn, ")
 
 
-@pytest.mark.slow
 def test_other_missing_modules_show_a_traceback():
     ended = ran("experiments", setup=BLOCK.format("csv"))
     assert "Traceback" in ended.stderr
@@ -91,10 +90,9 @@ def test_ctrl_c_while_importing():
     assert ended.stderr.split() == ["Interrupted."]
 
 
-@pytest.mark.slow
 def test_ctrl_c_says_how_to_go_on(tmp_path):
     """A real signal, during training; then the command that it prints."""
-    words = ["synthetic", "--iterations", "200000", "--seeds", "1"]
+    words = ["compare", "--iterations", "200000", "--evaluations", "1000"]
     restore = "import signal\nsignal.signal(signal.SIGINT, signal.default_int_handler)"
     process = subprocess.Popen(
         program("experiments", *words, setup=restore),
@@ -105,7 +103,7 @@ def test_ctrl_c_says_how_to_go_on(tmp_path):
         text=True,
     )
     with process:
-        while not (tmp_path / "results/synthetic/1/run.json").exists():
+        while not (tmp_path / "results/compare/1/run.json").exists():
             assert process.poll() is None
             time.sleep(0.05)
         time.sleep(1)  # The file exists shortly before the command knows its folder.
@@ -113,7 +111,7 @@ def test_ctrl_c_says_how_to_go_on(tmp_path):
         out, err = process.communicate(timeout=120)
     assert process.returncode == 130
     assert "Traceback" not in out + err
-    again = f"{' '.join(words)} --out results/synthetic/1 --resume"
+    again = f"{' '.join(words)} --out results/compare/1 --resume"
     assert err == f"\nInterrupted. To continue, run:\npython -m experiments {again}\n"
 
 
@@ -130,15 +128,14 @@ def test_tables_continue_by_the_same_command(monkeypatch, capsys):
     assert capsys.readouterr().err.endswith("\npython -m experiments tables compare\n")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("out", ["lr[new]", "old[/new]", ":a:", "~/new", "long" * 50])
 def test_results_are_in_the_folder_that_was_passed(monkeypatch, tmp_path, capsys, out):
     def write(options, output):
         output.csv("numbers", [{"x": 1}])
 
-    options = commands.COMMANDS["synthetic"][0]
-    monkeypatch.setitem(commands.COMMANDS, "synthetic", (options, write))
-    monkeypatch.setattr(sys, "argv", ["experiments", "synthetic", f"--out={out}"])
+    options = commands.COMMANDS["compare"][0]
+    monkeypatch.setitem(commands.COMMANDS, "compare", (options, write))
+    monkeypatch.setattr(sys, "argv", ["experiments", "compare", f"--out={out}"])
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.setenv("USERPROFILE", str(tmp_path / "home"))
     monkeypatch.chdir(tmp_path)
@@ -207,7 +204,8 @@ def test_lists_the_benchmarks(monkeypatch, capsys):
     runpy.run_module("benchmarks", run_name="__main__")
     listed = re.findall(r"^python -m (\S+)\n    \S", capsys.readouterr().out, re.M)
     shown = re.findall(r"python -m (benchmarks\.[\w.]+)", manual())
-    assert set(shown) == set(listed)
+    parts = [f"benchmarks.speed.{words.split()[0]}" for words in PARTS.values()]
+    assert {*shown, *parts} == set(listed)
 
 
 def test_every_benchmark_uses_the_common_command_line():

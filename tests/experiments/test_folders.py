@@ -7,7 +7,7 @@ import pytest
 
 from experiments import folders
 from experiments.errors import UsageError
-from experiments.papers.detag.synthetic import Synthetic
+from experiments.relatives.compare import Compare
 from experiments.training import provenance, resuming
 
 
@@ -16,35 +16,35 @@ def inside(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def claim(name="synthetic", **options):
-    return str(folders.claim(name, Synthetic(**options)))
+def claim(name="compare", **options):
+    return str(folders.claim(name, Compare(**options)))
 
 
 def test_numbers_go_on():
-    assert [claim() for _ in range(11)][-1] == "results/synthetic/11"
+    assert [claim() for _ in range(11)][-1] == "results/compare/11"
     assert claim("other") == "results/other/1"
     # Numbers, not strings, are compared.
-    assert claim() == "results/synthetic/12"
-    (folders.ROOT / "synthetic" / "notes").mkdir()
-    assert claim() == "results/synthetic/13"
-    assert claim(resume=True) == "results/synthetic/13"
+    assert claim() == "results/compare/12"
+    (folders.ROOT / "compare" / "notes").mkdir()
+    assert claim() == "results/compare/13"
+    assert claim(resume=True) == "results/compare/13"
 
 
 def test_two_runs_at_once(monkeypatch):
-    assert claim() == "results/synthetic/1"
+    assert claim() == "results/compare/1"
     monkeypatch.setattr(folders, "_numbered", lambda parent: [])
-    assert claim() == "results/synthetic/2"
+    assert claim() == "results/compare/2"
 
 
 def test_resumes_the_latest_run_with_equal_options(monkeypatch, capsys):
-    assert claim(seeds=3) == "results/synthetic/1"
-    assert claim(seeds=3) == "results/synthetic/2"
-    assert claim(seeds=4) == "results/synthetic/3"
-    assert claim(seeds=3, resume=True) == "results/synthetic/2"
-    assert claim(seeds=5, resume=True) == "results/synthetic/4"
+    assert claim(seeds=3) == "results/compare/1"
+    assert claim(seeds=3) == "results/compare/2"
+    assert claim(seeds=4) == "results/compare/3"
+    assert claim(seeds=3, resume=True) == "results/compare/2"
+    assert claim(seeds=5, resume=True) == "results/compare/4"
     monkeypatch.setattr(resuming, "code", lambda: "other")
     capsys.readouterr()
-    assert claim(seeds=3, resume=True) == "results/synthetic/5"
+    assert claim(seeds=3, resume=True) == "results/compare/5"
     assert "no earlier run has these options and this code" in capsys.readouterr().err
 
 
@@ -81,16 +81,16 @@ def test_a_record_that_was_saved_again_or_never(tmp_path):
     # A full disk leaves an empty file.
     record.write_text("")
     assert claim(out=tmp_path, resume=True) == str(tmp_path)
-    assert json.loads(record.read_text())["options"]["seeds"] == Synthetic().seeds
+    assert json.loads(record.read_text())["options"]["seeds"] == Compare().seeds
 
 
 def test_the_record(tmp_path, monkeypatch):
-    monkeypatch.setattr("sys.argv", ["experiments", "synthetic", "--seeds", "3"])
-    folder = folders.claim("synthetic", Synthetic(seeds=3))
+    monkeypatch.setattr("sys.argv", ["experiments", "compare", "--seeds", "3"])
+    folder = folders.claim("compare", Compare(seeds=3))
     record = json.loads((folder / folders.RECORD).read_text())
-    assert record["command"] == "python -m experiments synthetic --seeds 3"
+    assert record["command"] == "python -m experiments compare --seeds 3"
     assert record["options"]["seeds"] == 3
-    assert record["options"]["kappa"] == 0.1
+    assert record["options"]["kappa"] == 0.05
     assert record["packages"] == provenance.packages()
     assert record["commit"] == provenance.commit()
     assert record["device"].startswith("8 x cpu, ")
@@ -102,13 +102,13 @@ def test_the_record(tmp_path, monkeypatch):
 
 
 def test_only_folders_without_results_are_discarded():
-    first, second = (folders.claim("synthetic", Synthetic()) for _ in range(2))
-    (second / "synthetic.csv").touch()
+    first, second = (folders.claim("compare", Compare()) for _ in range(2))
+    (second / "compare.csv").touch()
     folders.discard(second)
     assert (second / folders.RECORD).exists()
     folders.discard(first)
     assert not first.exists()
-    (second / "synthetic.csv").unlink()
+    (second / "compare.csv").unlink()
     folders.discard(second)
     assert not folders.ROOT.exists()
 

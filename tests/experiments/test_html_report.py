@@ -14,12 +14,11 @@ import pytest
 import decentral_jax as dj
 from experiments import catalog, html_report, styles
 from experiments.html_report import Chart, Series
-from experiments.relatives import language
 from experiments.report import Table
 from tests.support import browser
 
 QUICK = ["--iterations", "24", "--evaluations", "4", "--seeds", "2", "--rates", "0.1"]
-CHOSEN = ["all-reduce SGD", "D-PSGD", "DeTAG", "DEF", "DEF-A", "Local SGD"]
+CHOSEN = ["all-reduce SGD", "D-PSGD"]
 
 
 @dataclasses.dataclass
@@ -84,9 +83,8 @@ def assert_self_contained(text):
     assert "*" not in policy
 
 
-@pytest.mark.slow
 def test_report_of_a_run(run):
-    out = run("compare", *QUICK, "--algorithms", *CHOSEN)
+    out = run("compare", *QUICK, "--model", "logistic", "--algorithms", *CHOSEN)
     text = (out / "compare.html").read_text(encoding="utf-8")
     assert_self_contained(text)
     (chart,) = data(text)
@@ -138,8 +136,7 @@ def test_text_in_the_data_does_not_end_the_script(tmp_path):
 
 def test_every_algorithm_has_a_family_and_a_look_of_its_own():
     names = [*catalog.everything(dj.topology.ring(8), rounds=2)]
-    names += language.entries(workers=8, iterations=100, period=10)
-    assert len(names) > 30
+    assert len(names) > 25
     assert all(styles.family(name) for name in names)
     members = [name for names in styles.FAMILIES.values() for name in names]
     assert len(set(members)) == len(members)
@@ -256,9 +253,7 @@ MEASURE = """(() => {
 })()"""
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize(("size", "scheme"), [("desktop", "light"), ("phone", "dark")])
 def test_browsers_show_it(tab, tmp_path, size, scheme):
     names = list(catalog.everything(dj.topology.ring(8), rounds=2))
     path = written(tmp_path, names)
@@ -288,7 +283,6 @@ def test_browsers_show_it(tab, tmp_path, size, scheme):
     assert seen["ink"] == inks[scheme]
 
 
-@pytest.mark.slow
 def test_readers_choose_curves_and_axes(tab, tmp_path):
     path = written(tmp_path, ["all-reduce SGD", "D2", "DSGT", "DEF"])
     tab.open(path, *SIZES["desktop"])

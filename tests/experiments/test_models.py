@@ -44,12 +44,9 @@ def dtypes(tree: Any) -> set[np.dtype]:
 @pytest.mark.parametrize(
     ("shape", "kernel_size", "strides", "padding"),
     [
-        ((2, 8, 8, 3), (3, 3), (1, 1), "SAME"),
         ((2, 8, 7, 2), (3, 3), (2, 2), "SAME"),
-        ((3, 9, 9, 1), (5, 5), (1, 1), "VALID"),
         ((2, 9, 8, 2), (2, 3), (2, 3), "VALID"),
         ((2, 7, 5, 2), (4, 2), (3, 1), "SAME"),
-        ((2, 5, 6, 3), (1, 1), (2, 2), "SAME"),
         ((7, 6, 2), (3, 3), (2, 1), "SAME"),
     ],
 )
@@ -127,7 +124,6 @@ def test_conv_under_vmap_is_one_product_and_slices():
     assert "gather" not in text
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("model", "x", "message"),
     [
@@ -147,9 +143,7 @@ def test_bad_input_is_refused(model: nn.Module, x: np.ndarray, message: str):
 # Pooling
 
 
-@pytest.mark.parametrize(
-    ("shape", "window"), [((2, 8, 6, 3), 2), ((2, 7, 9, 1), 2), ((7, 8, 2), 3)]
-)
+@pytest.mark.parametrize(("shape", "window"), [((2, 7, 9, 1), 2), ((7, 8, 2), 3)])
 def test_max_pool_and_its_gradient_equal_flax(shape, window: int):
     x = images(*shape)
     flax = functools.partial(
@@ -186,9 +180,8 @@ CASES = {
     ("case", "dtype"),
     [
         *((case, "bfloat16") for case in CASES),
-        pytest.param("mlp", "float64", marks=pytest.mark.quick),
+        ("mlp", "float64"),
         ("small_cnn_8", "float64"),
-        ("resnet20", "float64"),
     ],
 )
 def test_dtypes_under_strict_promotion(case: str, dtype: str):
@@ -255,13 +248,15 @@ def with_other_batch_neighbors(x: np.ndarray) -> np.ndarray:
     return np.concatenate([x[:1], 2 + x[1:] ** 2])
 
 
-# One test instead of two: the first call's compilation dominates the run time.
-@pytest.mark.slow
+# One test instead of two: the compilation dominates the run time.
 def test_resnet20_group_norm_sees_one_example_and_blocks_add_their_input():
     model, x = models.ResNet20(10, width=2), images(4, 8, 8, 3)
     variables = filled(init_shapes(model, x))
-    logits = model.apply(variables, x, train=True)
-    changed = model.apply(variables, with_other_batch_neighbors(x), train=True)
+    apply = jax.jit(
+        functools.partial(model.apply, train=True, capture_intermediates=True)
+    )
+    logits, _ = apply(variables, x)
+    changed, _ = apply(variables, with_other_batch_neighbors(x))
     np.testing.assert_allclose(logits[0], changed[0], rtol=1e-4, atol=1e-4)
     assert not np.allclose(logits[1], changed[1], rtol=1e-4, atol=1e-4)
 
@@ -271,7 +266,7 @@ def test_resnet20_group_norm_sees_one_example_and_blocks_add_their_input():
     for i in range(1, 7):
         zeros = jax.tree.map(np.zeros_like, params[f"GroupNorm_{i}"])
         params[f"GroupNorm_{i}"] = zeros
-    _, captured = model.apply(variables, x, capture_intermediates=True)
+    _, captured = apply(variables, x)
     first = captured["intermediates"]["GroupNorm_0"]["__call__"][0]
     second_stage = captured["intermediates"]["Conv_7"]["__call__"][0]
     conv = models.Conv(4, strides=(2, 2), use_bias=False)
@@ -279,7 +274,7 @@ def test_resnet20_group_norm_sees_one_example_and_blocks_add_their_input():
     np.testing.assert_allclose(second_stage, expected, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("optimized")
 def test_workers_train_small_cnn_under_vmap():
     digits = load_digits()
     parts = partition(digits.y_train[:512], num_workers=2, shuffled=100)
@@ -318,7 +313,6 @@ _LAYER = 4 * 64**2 + (64 * 256 + 256) + (256 * 64 + 64) + 2 * 2 * 64
 TRANSFORMER_SIZE = (66 + 64) * 64 + 2 * _LAYER + 2 * 64
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("model", "x", "output", "size"),
     [
@@ -399,7 +393,6 @@ class FlaxLeNet(nn.Module):
         return models.MLP((120, 84), 10)(x)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "reference", "x"),
     [

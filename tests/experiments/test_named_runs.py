@@ -26,6 +26,8 @@ def test_the_pages_show_the_tables_of_all_runs():
     expected |= {("race", "headline")}
     expected |= {("flat-fine-tuning", x) for x in ("all_reduces", "worth")}
     expected |= {("flat-fragments", "losses")}
+    # `docs/reproductions.py` writes these:
+    expected |= {("short-cifar", x.stem) for x in RAW.glob("short-cifar/*.csv")}
     found = [(name, table) for name, table, _ in TABLES.findall(text)]
     raw = [(x.parent.name, x.stem) for x in RAW.glob("*/*.csv")]
     assert sorted(found + raw) == sorted(expected)
@@ -37,6 +39,13 @@ def test_the_pages_show_the_tables_of_all_runs():
             assert (DOCS / "images" / picture).exists()
 
 
+def test_every_raw_table_is_linked():
+    text = manual()
+    tables = (x.relative_to(RAW).as_posix() for x in RAW.glob("*/*.csv"))
+    # The page of the suite shows its tables in summaries.
+    assert [x for x in tables if x not in text and not x.startswith("suite")] == []
+
+
 def test_every_picture_is_shown_and_records_no_absolute_path():
     text = manual()
     for file in (DOCS / "images").glob("*.png"):
@@ -45,8 +54,9 @@ def test_every_picture_is_shown_and_records_no_absolute_path():
             assert not re.search(r"""[ ='"]/""", picture.info.get("Description", ""))
 
 
-QUICK = named_runs.Run("synthetic --iterations 20 --seeds 1", ("synthetic",))
-EMPTY = "Before.\n\n<!-- table: quick/synthetic -->\n<!-- end of table -->\n\nAfter.\n"
+COMMAND = "d-grab --parts herding --vectors 24 --shared-by 2 --rounds 1"
+QUICK = named_runs.Run(COMMAND, ("herding",))
+EMPTY = "Before.\n\n<!-- table: quick/herding -->\n<!-- end of table -->\n\nAfter.\n"
 
 
 @pytest.fixture
@@ -66,12 +76,11 @@ def quick(monkeypatch, tmp_path):
     return run
 
 
-@pytest.mark.slow
 def test_writes_missing_tables_and_those_of_other_commands(quick, monkeypatch, capsys):
     text = quick()
     assert re.fullmatch(
-        r"Before\.\n\n<!-- table: quick/synthetic -->\n.*\| DeTAG \| .*"
-        r"\n`python -m experiments synthetic --iterations 20 --seeds 1`\n"
+        r"Before\.\n\n<!-- table: quick/herding -->\n.*\| D-GraB \| .*"
+        rf"\n`python -m experiments {COMMAND}`\n"
         r"\n<small>Hardware: \d+ cores? of [^\n]+\. JAX devices: \d+ x cpu\. "
         r"Software: Python [^\n]+ Commit: [^\n]+</small>\n"
         r"<!-- end of table -->\n\nAfter\.\n",
@@ -82,7 +91,7 @@ def test_writes_missing_tables_and_those_of_other_commands(quick, monkeypatch, c
     assert quick() == text
     quick("--list")
     assert re.match(r"quick +up to date +python", capsys.readouterr().out)
-    other = QUICK._replace(command="synthetic --seeds 2")
+    other = QUICK._replace(command=f"{COMMAND} --draws 2")
     monkeypatch.setitem(named_runs.RUNS, "quick", other)
     quick("--list")
     assert re.match(r"quick +stale +python", capsys.readouterr().out)
@@ -119,17 +128,17 @@ def test_a_table_is_written_on_the_one_page_that_has_its_place(tmp_path):
     )
     (tmp_path / "first.md").write_text("No table.\n")
     with pytest.raises(UsageError, match="have 0 places"):
-        pages.write_table(tmp_path, "quick/synthetic", result, "run it")
+        pages.write_table(tmp_path, "quick/herding", result, "run it")
     (tmp_path / "second.md").write_text(EMPTY)
-    pages.write_table(tmp_path, "quick/synthetic", result, "run it")
-    assert pages.shown_table(tmp_path, "quick/synthetic") == (
+    pages.write_table(tmp_path, "quick/herding", result, "run it")
+    assert pages.shown_table(tmp_path, "quick/herding") == (
         "| a |\n\n`run it`\n\n<small>Hardware: 4 cores, Linux. "
         "JAX devices: 2 x A100, 1 x T4. Software: jax 1. Commit: 1a2b3c4.</small>\n"
     )
     assert (tmp_path / "second.md").read_text().endswith("After.\n")
     (tmp_path / "first.md").write_text(EMPTY)
     with pytest.raises(UsageError, match="have 2 places"):
-        pages.write_table(tmp_path, "quick/synthetic", result, "run it")
+        pages.write_table(tmp_path, "quick/herding", result, "run it")
 
 
 @pytest.mark.parametrize("missing", ["device", "packages", "commit"])
@@ -140,7 +149,7 @@ def test_a_table_without_its_origin_is_refused(tmp_path, missing):
     result.write_text(f"| a |\n\n<!--\n{origin}-->\n")
     (tmp_path / "page.md").write_text(EMPTY)
     with pytest.raises(UsageError, match=rf"result\.txt does not record the {missing}"):
-        pages.write_table(tmp_path, "quick/synthetic", result, "run it")
+        pages.write_table(tmp_path, "quick/herding", result, "run it")
     assert (tmp_path / "page.md").read_text() == EMPTY
 
 

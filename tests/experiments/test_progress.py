@@ -41,7 +41,6 @@ def test_lines_without_a_terminal(monkeypatch):
     ]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("seconds", "shown"),
     [(0.9, "0 s"), (59.9, "59 s"), (60, "1 min 0 s"), (3900, "1 h 5 min")],
@@ -90,7 +89,6 @@ def test_tables_in_narrow_terminals_are_lists():
     ]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("width", [20, 80])
 def test_tables_in_files_are_tables(width):
     out = console(width)

@@ -27,7 +27,6 @@ def test_rates_at_the_edge_have_a_star():
     assert report.rate((0.1,), 0) == "0.1"
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("worst", [np.nan, np.inf, 1e20])
 def test_a_run_that_diverged_has_no_mean(worst):
     assert report.spread(np.array([0.1, worst]), 2) == "diverged"

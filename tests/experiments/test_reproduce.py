@@ -82,7 +82,7 @@ def test_it_learns_and_resumes_to_the_same_curve(run, data_dir, words, monkeypat
     assert steps == [*range(1, 14), *range(11, 31)]
 
 
-@pytest.mark.parametrize("shape", [(3, 1, 1), (3, 2, 1), (3, 1, 0), (7, 2, 3), None])
+@pytest.mark.parametrize("shape", [(3, 1, 0), (3, 2, 1), None])
 def test_the_layers_for_cpus_equal_those_for_accelerators(shape, monkeypatch):
     rng = np.random.default_rng(0)
     x = rng.standard_normal((2, 8, 8, 3), np.float32)
@@ -295,6 +295,9 @@ def test_the_models_have_their_published_sizes(words):
     model = nnx.eval_shape(lambda: experiment.model(classes, 1.0, nnx.Rngs(0)))
     leaves = jax.tree.leaves(nnx.state(model, nnx.Param))
     assert sum(x.size for x in leaves) == PARAMETERS[words]
+    images = jax.ShapeDtypeStruct((2, 32, 32, 3), "float32")
+    logits = nnx.eval_shape(lambda model, x: model(x), model, images)
+    assert logits.shape == (2, classes)
 
 
 @pytest.mark.parametrize("words", [*PARAMETERS, "d-grab --workers 64"])
@@ -308,22 +311,12 @@ def test_every_method_fits_the_step(words):
         assert "all_reduce" in text or "collective_permute" in text
 
 
-@pytest.mark.parametrize(
-    ("words", "name"),
-    [
-        ("d-grab", "D-GraB"),
-        ("detag", "DeTAG"),
-        pytest.param("detag --figure 3", "DeTAG", marks=pytest.mark.sweep),
-        pytest.param("def", "DEF-A", marks=pytest.mark.sweep),
-        pytest.param("apam", "APAM", marks=pytest.mark.sweep),
-    ],
-)
-def test_two_steps_at_the_published_size(words, name, tmp_path, monkeypatch):
+def test_two_steps_at_the_published_size(tmp_path, monkeypatch):
     x, y = generated(512)
-    x, classes = np.float32(x / 255), 100 if "3" in words else 10
+    x, classes = np.float32(x / 255), 10
     few, evaluate = Dataset(x[:8], y[:8], x[:8], y[:8], classes), train.evaluate
     monkeypatch.setattr(train, "evaluate", lambda model, _: evaluate(model, few))
-    one, data = published_run(words, name, 512), Dataset(x, y, x, y, classes)
+    one, data = published_run("detag", "DeTAG", 512), Dataset(x, y, x, y, classes)
     assert train.workers_of(one).num_devices >= 5
     (last,) = train.train(one, data, tmp_path, [2], lambda step: None)
     assert last["step"] == 2

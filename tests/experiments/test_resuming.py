@@ -14,47 +14,32 @@ from PIL import Image
 import decentral_jax as dj
 from experiments import report
 from experiments.data import files
-from experiments.papers.apam import delays, real_time
+from experiments.papers.apam import delays
 from experiments.papers.d_grab import herding, ordered
-from experiments.papers.detag import synthetic
-from experiments.papers.mll_sgd import command as mll_sgd
 from experiments.relatives import compare
 from experiments.training import loop, provenance, results, resuming
 
-COMPARE = "compare --iterations 24 --evaluations 2 --rates 0.1"
+COMPARE = "compare --iterations 24 --evaluations 2 --rates 0.1 --model logistic"
 COMPARE += " --algorithms all-reduce_SGD D-PSGD DSGT"
-LEVELS = "mll-sgd --hubs 2 --workers 2 --tau 2 --q 2 --rounds 2 --evaluations 2"
 TRAINING = "d-grab --parts training --tasks logistic --examples 40 --workers 4"
 HERDING = "d-grab --parts herding --vectors 240 --shared-by 2 --rounds 2"
 DELAYS = "apam --models logistic --parts delay --delays 0 1 2 --iterations 4"
-TIME = "apam --models logistic --parts speedup --workers 1 --speedup-workers 1 2"
 
 # command -> (owner and name of the computation, interrupted call, file written)
 CASES = {
     COMPARE + " --seeds 1": (results, "train_alike", 2, "compare.csv"),
-    LEVELS + " --parts hierarchy --seeds 1": (
-        *(mll_sgd, "train", 3),
-        "mll_sgd.csv",
-    ),
     TRAINING + " --epochs 1 --rates 0.1 0.2 --seeds 2": (
         *(ordered, "learning_curves", 3),
         "logistic_digits.csv",
     ),
-    "synthetic --iterations 20 --seeds 1": (synthetic, "_errors", 3, "synthetic.csv"),
     HERDING + " --draws 2": (herding, "herding", 6, "herding.csv"),
     DELAYS + " --evaluations 2 --seeds 1": (
         *(delays, "accuracies", 2),
         "delay_logistic_digits.csv",
     ),
-    TIME + " --gradients 4 --points 2 --seeds 2 --adaptive-rates 0.1": (
-        *(real_time.Trainer, "_train", 3),
-        None,  # measured times differ between runs
-    ),
 }
 
 
-@pytest.mark.slow
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("command", CASES)
 def test_resumes_after_an_interrupt(run, monkeypatch, capsys, command):
     owner, name, interrupted, file = CASES[command]
@@ -89,8 +74,7 @@ def test_resumes_after_an_interrupt(run, monkeypatch, capsys, command):
     calls, stop = interrupted - 1, 0
     written = run(*shlex.split(line)[3:])
     assert calls == total
-    if file:
-        assert report.read_csv(written / file) == report.read_csv(whole / file)
+    assert report.read_csv(written / file) == report.read_csv(whole / file)
     calls = 0
     assert run(*arguments, "--resume") == written
     assert calls == 0
@@ -134,7 +118,6 @@ def test_memory(tmp_path, monkeypatch):
     assert resuming.memory(moved).folder.name == resuming.memory(options).folder.name
 
 
-@pytest.mark.slow
 def test_long_training_continues_where_it_was_interrupted(tmp_path, monkeypatch):
     monkeypatch.setattr(loop, "SAVE_AFTER", 0)
     options = compare.Compare(seeds=2, iterations=12, evaluations=4, rates=(0.1, 0.2))

@@ -15,7 +15,6 @@ from tests.support.experiment_files import A9A, SAVED_AGAIN, write_files
 # a9a
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("zipped", [False, True])
 @pytest.mark.parametrize("sub_folder", [".", "libsvm"])
 def test_a9a_is_read(tmp_path: Path, zipped: bool, sub_folder: str):
@@ -60,7 +59,6 @@ def test_a9a_missing_file_is_named(tmp_path: Path):
         tabular.load_a9a(tmp_path / "nowhere")
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("content", "message"),
     [
@@ -117,7 +115,6 @@ def assert_is_window(x: np.ndarray, y: np.ndarray, values: np.ndarray):
     np.testing.assert_allclose(level * np.exp(y), values[20:], rtol=1e-6)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("zipped", "sub_folder"), [(False, "."), (True, "m4")])
 def test_m4_windows_and_tests_hold_the_series(
     tmp_path: Path, zipped: bool, sub_folder: str
@@ -137,7 +134,6 @@ def test_m4_windows_and_tests_hold_the_series(
         assert_is_window(windows.x_test[i], windows.y_test[i], values)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("windows", "kept"),
     [(1, [10]), (2, [4, 10]), (4, [1, 4, 7, 10]), (11, range(11)), (99, range(11))],
@@ -219,7 +215,6 @@ def test_m4_missing_file_is_named(tmp_path: Path):
         tabular.load_m4_weekly(tmp_path)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("files", "message"),
     [

@@ -78,7 +78,6 @@ FILES = {
 }
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("zipped", [False, True])
 @pytest.mark.parametrize("sub_folder", [".", "wikitext2"])
 def test_wikitext2_is_read(tmp_path: Path, zipped: bool, sub_folder: str):
@@ -122,7 +121,6 @@ def test_wikitext2_missing_file_is_named(tmp_path: Path):
         text.load_text("wikitext2", tmp_path)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("name", "content", "message"),
     [
@@ -165,7 +163,6 @@ def test_real_files_are_read():
 # Segments
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("length", "number"), [(3, 3), (9, 1), (4, 2), (1, 9), (5, 1)])
 def test_segments_cover_the_text_once(length: int, number: int):
     tokens = np.arange(10, 20, dtype=np.int32)
@@ -175,7 +172,6 @@ def test_segments_cover_the_text_once(length: int, number: int):
     assert_tokens(y, x + 1)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("length", [0, -1, 10])
 def test_segments_refuse_bad_lengths(length: int):
     with pytest.raises(ValueError, match=f"length={length} for 10 tokens: pass"):

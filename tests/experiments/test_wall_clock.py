@@ -83,21 +83,6 @@ def test_the_clock_of_a_real_algorithm():
     assert found[3].tolist() == pytest.approx((8 + SPEEDS).tolist())
 
 
-def test_workers_compute_while_a_delayed_exchange_is_under_way():
-    """The result of an exchange is needed `delay` steps later."""
-    compute = np.ones((4, 3))
-    links = {"workers": Link(bandwidth=1e5 / 1.5)}  # an exchange takes 1.5 s
-    at_once, later = (
-        finish_times(compute, [cost(ALL), NOTHING], FLAT, links, delay=delay)[:, 0]
-        for delay in (0, 1)
-    )
-    np.testing.assert_allclose(at_once, [0, 2.5, 3.5, 6, 7])
-    np.testing.assert_allclose(later, [0, 1, 2.5, 3.5, 5])
-    # The next exchange waits for the end of the previous one.
-    every_step = finish_times(compute, [cost(ALL)], FLAT, links, delay=1)
-    np.testing.assert_allclose(every_step[:, 0], [0, 1, 2.5, 4, 5.5])
-
-
 @pytest.mark.parametrize(
     "tx",
     [

@@ -56,7 +56,6 @@ def test_epochs_are_interpolated_on_a_log_axis():
     assert d_grab.epochs_until(np.array([9, 1, np.nan]), 0.1) == math.inf
 
 
-@pytest.mark.slow
 def test_the_least_loss_is_that_of_another_solver(standard_promotion):
     task = tasks.logistic(DIGITS)
     # The task's penalty includes the biases, so they become weights.
@@ -116,7 +115,6 @@ def number(cell):
     return float(cell.split()[0])
 
 
-@pytest.mark.slow
 def test_only_synchronous_workers_wait_for_the_slowest(claim, monkeypatch):
     monkeypatch.setattr(apam, "TASKS", {"logistic": ("convex", 0.9)})
     monkeypatch.setattr(apam, "WORKERS", (4,))
@@ -125,7 +123,6 @@ def test_only_synchronous_workers_wait_for_the_slowest(claim, monkeypatch):
     assert number(unequal[2]) < 2 * number(equal[2])
 
 
-@pytest.mark.slow
 def test_four_workers_need_about_a_quarter_of_the_steps(claim, monkeypatch):
     monkeypatch.setattr(d_grab, "METHODS", ("D-GraB",))
     monkeypatch.setattr(d_grab, "WORKERS", (1, 4))
@@ -134,7 +131,6 @@ def test_four_workers_need_about_a_quarter_of_the_steps(claim, monkeypatch):
     assert number(four[-1]) == pytest.approx(4, rel=0.25)
 
 
-@pytest.mark.slow
 def test_def_a_fluctuates_less_than_def(claim, monkeypatch):
     monkeypatch.setattr(def_a, "RATIOS", (64,))
     monkeypatch.setattr(def_a, "RATES", (0.1,))
@@ -142,9 +138,15 @@ def test_def_a_fluctuates_less_than_def(claim, monkeypatch):
     assert number(rows["DEF-A"][-1]) < number(rows["DEF"][-1])
 
 
-@pytest.mark.slow
 def test_methods_that_wait_get_less_far(claim, monkeypatch):
     monkeypatch.setattr(mll_sgd, "WORKERS", 20)
     monkeypatch.setattr(mll_sgd, "RATES", (0.4,))
+    kept = "Local SGD", "distributed SGD", "τ = 8, q = 4", mll_sgd.SLOW
+    groups = {
+        title: entries
+        for title, group in mll_sgd._groups().items()
+        if (entries := {name: group[name] for name in kept if name in group})
+    }
+    monkeypatch.setattr(mll_sgd, "_groups", lambda: groups)
     *skipping, local, _, _ = claim("mll-sgd", shorter=8)
     assert max(number(row[2]) for row in skipping) < number(local[2])

@@ -9,33 +9,25 @@ from experiments.training import loop, results
 from tests.support.experiment_files import read_charts
 
 
-@pytest.mark.slow
-def test_the_table_shows_the_best_variants(run):
-    out = run("successors", "--tasks", "hubs", "--shorter", "32", "--seeds", "2")
+def test_the_table_shows_the_best_variants_beside_the_orders(run):
+    tasks = "--tasks", "hubs", "orders"
+    out = run("successors", *tasks, "--shorter", "15", "--seeds", "1")
     assert (out / "successors.png").stat().st_size > 10_000
-    (chart,) = read_charts(out / "successors.html")
+    chart, orders = read_charts(out / "successors.html")
     system, successor, baseline = chart
     assert (system, successor) == ("MLL-SGD", "MTGC")
     assert baseline in ("HL-SGD", "SCAFFOLD")
     rows = report.read_csv(out / "successors.csv")
-    assert {row["algorithm"] for row in rows} == set(chart)
-    # In 40 iterations, only MLL-SGD does not wait for the worker that needs 20 ms.
-    last = {row["algorithm"]: float(row["simulated_seconds"]) for row in rows}
-    assert last["MLL-SGD"] < last["MTGC"] - 0.3
+    assert {row["algorithm"] for row in rows} == {*chart, *orders}
+    # Only MLL-SGD does not wait for the worker that needs 20 ms.
+    last = {row["algorithm"]: row["simulated_seconds"] for row in rows}
+    assert float(last["MLL-SGD"]) < float(last["MTGC"]) - 0.3
     table = (out / "successors.md").read_text()
     assert f"| hubs, shuffled data | {baseline} |" in table
 
-
-@pytest.mark.slow
-def test_orders_share_the_table_with_their_train_loss(run):
-    out = run(
-        "successors", "--tasks", "orders", "hubs", "--shorter", "10", "--seeds", "1"
-    )
-    rows = report.read_csv(out / "successors.csv")
     last = {row["algorithm"]: row for row in rows if row["is_best_rate"] == "True"}
     names = "D-GraB", "KH-SGD", "D-RR"
     assert len({last[name]["train_loss"] for name in names}) == 3
-    table = (out / "successors.md").read_text()
     for name in names:
         loss, rate = float(last[name]["train_loss"]), last[name]["rate"]
         assert f"| {name} |  | {loss:.4f} |  |  | {rate}" in table

@@ -9,10 +9,8 @@ from experiments.quality import advice
 TRAINED = 1.0
 
 
-@pytest.mark.sample(2, rotates=True)
 @pytest.mark.usefixtures("optimized")
-@pytest.mark.slow
-@pytest.mark.parametrize("name", advice.CASES)
+@pytest.mark.parametrize("name", ["detag", "d2"])
 def test_the_remedy_trains_a_better_model(name, standard_promotion):
     case = advice.CASES[name]()
     (without_remedy,) = advice.final_losses(case, case.without_remedy, seeds=1)

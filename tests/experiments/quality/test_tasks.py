@@ -28,7 +28,6 @@ def test_a_missing_dictionary_names_its_package(fails):
     fails("install Debian's package dict-gcide", "pace", "--dictionary-dir", ".")
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("start", [0.001, 0.016, 4.096])
 def test_the_search_finds_the_best_rate(start):
     """Also from a rate at which training diverges."""

@@ -29,7 +29,6 @@ def test_arrivals_at_the_published_times():
     assert np.sort(rounds.shards.reshape(5, 4)).tolist() == [[0, 1, 2, 3]] * 5
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("standard_promotion")
 def test_losses_fall(run):
     out = run("async-diloco", "--hidden", "32", "--measurements", "2")

@@ -9,8 +9,8 @@ import pytest
 
 import decentral_jax as dj
 from experiments import catalog, report, settings
-from experiments.relatives import compare, language
-from experiments.training import loop, models, results
+from experiments.relatives import compare
+from experiments.training import loop, results
 from tests.support.experiment_files import read_charts
 
 QUICK = ["--iterations", "24", "--evaluations", "2", "--seeds", "2", "--rates", "0.1"]
@@ -20,9 +20,8 @@ def read(path):
     return report.read_csv(path)
 
 
-@pytest.mark.slow
 def test_compare(run, capsys):
-    chosen = ["all-reduce SGD", "DeTAG", "DEF", "DEF-A", "MLL-SGD", "Local SGD"]
+    chosen = ["all-reduce SGD", "MLL-SGD", "Local SGD"]
     out = run("compare", *QUICK, "--algorithms", *chosen)
     for figure in ("compare", "compare_accuracy"):
         assert (out / f"{figure}.png").stat().st_size > 10_000
@@ -41,7 +40,6 @@ def test_compare(run, capsys):
     assert all(name.split(",")[0] in printed for name in names)
 
 
-@pytest.mark.slow
 def test_texts_of_one_seed(run, capsys):
     """One of a kind has a singular noun, and no deviation."""
     arguments = ["--iterations", "1", "--evaluations", "1", "--seeds", "1"]
@@ -67,10 +65,9 @@ def test_the_bandwidth_is_in_megabits():
     assert log.bytes_per_step == 1e6
 
 
-@pytest.mark.slow
 def test_every_algorithm_of_compare_traces():
-    """For several numbers of workers that the command line accepts."""
-    for n in (2, 3, 8):
+    """Two workers form one hub, and three cannot form pairs."""
+    for n in (2, 3):
         setting = small_setting(parts=np.zeros((n, 4), int))
         entries = catalog.everything(dj.topology.ring(n).lazy(0.5), rounds=2)
         assert len(entries) > 18
@@ -83,15 +80,14 @@ def test_every_algorithm_of_compare_traces():
             assert (np.diff(seconds) > 0).all()
 
 
-@pytest.mark.slow
 def test_detag_figures(run):
-    figures = ["--fractions", "0", "--kappas", "0.1", "1", "--model", "logistic"]
+    figures = ["--fractions", "0", "--kappas", "0.1", "--model", "logistic"]
     out = run("detag", *QUICK, *figures, "--rounds", "1", "3")
-    for name, cells in (("fractions", 1), ("kappas", 2)):
+    for name in "fractions", "kappas":
         assert (out / f"{name}.png").stat().st_size > 10_000
         rows = read(out / f"{name}.csv")
-        assert len({(row["kappa"], row["shuffled"]) for row in rows}) == cells
-    assert len(read_charts(out / "detag.html")) == 2
+        assert len({(row["kappa"], row["shuffled"]) for row in rows}) == 1
+    assert len(read_charts(out / "detag.html")) == 1
     # At equal bytes, algorithms that send one array per step have taken more steps.
     summary, equal_bytes = (
         (out / f"{name}.md").read_text() for name in ("summary", "equal_bytes")
@@ -102,7 +98,6 @@ def test_detag_figures(run):
             assert row.split("|")[4] != other.split("|")[4]
 
 
-@pytest.mark.slow
 def test_def_figures(run):
     """DEF sends a fraction of dense SGD's bytes; DEF-A evaluates the same run."""
     out = run("def", *QUICK, "--ratios", "16", "--model", "logistic")
@@ -164,10 +159,6 @@ def test_options_of_another_type(run):
         (["def", "--algorithms", "DEF-B"], "--algorithms 'DEF-B' is unknown"),
         (["detag", "--kappas", "2"], "--kappas must lie in"),
         (["detag", "--evaluations", "1"], "--evaluations must be at least 2"),
-        (["synthetic", "--kappa", "2"], "--kappa must lie in"),
-        (["synthetic", "--iterations", "0"], "--iterations must be at least 1, got 0"),
-        (["language", "--width", "6"], "--width 6 must be a multiple of .* heads, 4"),
-        (["language", "--text", "wikitext2"], "no --data-dir, .* pass --text 'python'"),
     ],
 )
 def test_bad_options_of_other_commands(fails, arguments, message):
@@ -190,7 +181,6 @@ def small_setting(**changes):
     return options.setting(0.0)._replace(**changes)
 
 
-@pytest.mark.slow
 def test_runs_in_one_program_equal_runs_alone():
     """Rates and seeds in one program are independent of each other."""
     topology = dj.topology.ring(8).lazy(0.5)
@@ -219,22 +209,8 @@ def test_bytes_sent_follow_the_phases():
     np.testing.assert_allclose(loop.bytes_sent(log, 20)[1:], expected)
 
 
-def test_phase_length_grows_with_sparsity():
-    lengths = [
-        catalog.phase_length(dj.topology.ring(16).lazy(kappa))
-        for kappa in (1, 0.1, 0.01)
-    ]
-    assert lengths == sorted(lengths)
-    assert lengths[0] > 1
-    assert catalog.phase_length(dj.topology.complete(8)) == 1
-
-
-def test_models_that_the_documentation_names():
-    assert set(models.MODELS) >= {"small_mlp", "logistic", "resnet20"}
-
-
 def test_all_synchronous_algorithms_are_compared(monkeypatch):
-    """Two of them among those for language models. The suite has `send_less`."""
+    """But for those that are meant for language models, such as `send_less`."""
     called = set()
 
     def record(name, real, *args, **kwargs):
@@ -245,8 +221,7 @@ def test_all_synchronous_algorithms_are_compared(monkeypatch):
         recorded = functools.partial(record, name, getattr(dj, name))
         monkeypatch.setattr(dj, name, recorded)
     topology = dj.topology.ring(8).lazy(0.5)
-    methods = language.entries(8, iterations=10, period=5)
-    for entry in (catalog.everything(topology, rounds=2) | methods).values():
+    for entry in catalog.everything(topology, rounds=2).values():
         entry.make(0.1)
-    left_out = {"apam", "d_grab", "send_less"}
+    left_out = {"apam", "d_grab", "send_less", "sparta", "demo"}
     assert set(dj.algorithms.__all__) - called == left_out

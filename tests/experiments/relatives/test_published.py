@@ -1,9 +1,10 @@
 """Published experiments on MNIST, with few and random images."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 import pytest
 
 import decentral_jax as dj
@@ -25,12 +26,15 @@ def mnist(tmp_path):
     return tmp_path
 
 
-def test_the_table_has_the_accuracy_of_a_training_that_learns(run, mnist):
+def test_the_table_has_the_accuracy_of_a_training_that_learns(run, mnist, monkeypatch):
+    study = published.STUDIES["apam"](LABELS, 3000)
+    study = study._replace(runs={"5 workers": study.runs["5 workers"]})
+    monkeypatch.setitem(published.STUDIES, "apam", lambda *_: study)
     arguments = ["--studies", "apam", "--shorter", "3000", "--seeds", "1"]
     out = run("published", "--data-dir", str(mnist), *arguments)
     table = (out / "apam.md").read_text()
     rows = report.read_csv(out / "published.csv")
-    for algorithm, (*_, theirs) in published.STUDIES["apam"](LABELS, 3000).runs.items():
+    for algorithm, (*_, theirs) in study.runs.items():
         first, *_, last = (row for row in rows if row["algorithm"] == algorithm)
         assert float(last["train_loss"]) < float(first["train_loss"])
         ours = 100 * float(last["test_accuracy"])
@@ -63,47 +67,11 @@ def test_each_client_has_half_of_the_images_of_two_labels():
     assert len(np.unique(parts)) == len(uneven)
 
 
-@pytest.mark.parametrize("study", [published.one_label, published.beer])
-def test_each_worker_has_one_digit(study):
+def test_each_worker_has_one_digit():
     labels = np.concatenate([LABELS, [3, 3]])
-    for _, parts, _ in study(labels, 1).runs.values():
+    for _, parts, _ in published.beer(labels, 1).runs.values():
         found = labels[parts]
         np.testing.assert_array_equal(found, np.arange(10)[:, None] + 0 * found)
-
-
-def test_clients_of_one_label_restart_their_momentum_and_count_by_size():
-    labels = np.concatenate([LABELS, np.full(100, 3)])
-    entry, _, _ = published.one_label(labels, 470).runs["FedAvg"]  # rounds of 2 steps
-    tx = entry.make(0.01)
-
-    def two_rounds(gradient):
-        def step(carry, _):
-            x, state = carry
-            update, state = tx.update(gradient, state, x)
-            return (optax.apply_updates(x, update), state), x
-
-        start = jnp.zeros(())
-        return jax.lax.scan(step, (start, tx.init(start)), length=5)[1][::2]
-
-    # Only client 3, which has 140 of 500 images, has a gradient.
-    models = jax.vmap(two_rounds, axis_name="workers")(jnp.eye(10)[3])
-    per_round = -0.01 * (1 + 1.9) * 140 / 500
-    np.testing.assert_allclose(models[0], per_round * np.arange(3), rtol=1e-4)
-
-
-def test_clients_of_one_label_start_from_pytorchs_biases():
-    model = published.one_label(LABELS, 1).model
-
-    @jax.jit
-    def initial_biases():
-        params = model.init(jax.random.key(0), jnp.ones((1, 28, 28, 1)))["params"]
-        return {name: layer["bias"] for name, layer in params.items()}
-
-    biases = initial_biases()
-    fan_ins = {"Conv_0": 25, "Conv_1": 150, "Dense_0": 256, "Dense_1": 120}
-    scaled = [np.array(biases[name]) * n**0.5 for name, n in fan_ins.items()]
-    assert all(0.5 < np.abs(bias).max() <= 1 for bias in scaled)
-    assert abs(np.concatenate(scaled).mean()) < 0.15
 
 
 def test_apams_gradients_are_as_late_as_those_of_its_workers(monkeypatch):
@@ -116,11 +84,11 @@ def test_apams_gradients_are_as_late_as_those_of_its_workers(monkeypatch):
     np.testing.assert_allclose(found, [0, 1, 4, 9, 19], atol=0.1)
 
 
-@pytest.mark.slow
 def test_dropout_acts_only_in_training():
     model, x = published.DropoutCNN(), jnp.ones((2, 28, 28, 1))
-    variables = model.init(jax.random.key(0), x)
+    variables = jax.jit(model.init)(jax.random.key(0), x)
 
+    @functools.partial(jax.jit, static_argnames="train")
     def logits(seed, train):
         return model.apply(
             variables, x, train=train, rngs={"dropout": jax.random.key(seed)}

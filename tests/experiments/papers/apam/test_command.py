@@ -13,7 +13,6 @@ def read(path):
     return report.read_csv(path)
 
 
-@pytest.mark.slow
 def test_delays(run):
     arguments = ["--parts", "delay", "--models", "logistic", "--delays", "0", "100"]
     arguments += ["--rate", "0.03", "--iterations", "200", "--evaluations", "4"]
@@ -37,7 +36,6 @@ def test_delays(run):
     assert accuracy("100", "50") < accuracy("0", "50") - 0.02
 
 
-@pytest.mark.slow
 def test_time_and_speedup(run):
     arguments = ["--parts", "time", "speedup", "--models", "logistic", "--seeds", "2"]
     arguments += ["--gradients", "60", "--points", "3", "--workers", "3"]
@@ -77,7 +75,6 @@ def test_time_and_speedup(run):
         assert float(row["speedup"]) == pytest.approx(expected)
 
 
-@pytest.mark.slow
 def test_a9a(run, tmp_path):
     write_files(tmp_path / "files", A9A)
     arguments = ["--dataset", "a9a", "--data-dir", str(tmp_path / "files")]

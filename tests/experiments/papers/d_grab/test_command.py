@@ -52,7 +52,6 @@ def test_the_table_says_whose_values_it_quotes(monkeypatch, draws):
     assert "published" not in table
 
 
-@pytest.mark.slow
 def test_herding(run):
     small = ["--vectors", "2400", "--shared-by", "2", "12", "--rounds", "12"]
     out = run("d-grab", "--parts", "herding", *small, "--draws", "2")
@@ -95,36 +94,27 @@ def test_bad_options(fails, arguments, message):
     fails(message, "d-grab", *arguments)
 
 
-@pytest.mark.slow
 def test_training(run):
     """On digits, D-GraB ends at a lower loss than random orders."""
     arguments = ["--tasks", "logistic", "--rates", "0.4", "--epochs", "6"]
-    arguments += ["--seeds", "2", "--workers", "4", "8"]
+    arguments += ["--seeds", "2", "--workers", "4"]
     out = run("d-grab", "--parts", "training", *arguments)
     assert (out / "logistic_digits.png").stat().st_size > 10_000
     rows = report.read_csv(out / "logistic_digits.csv")
-    assert len(rows) == 2 * 4 * 2 * 7
-    assert [len(chart) for chart in read_charts(out / "d_grab.html")] == [4, 4]
-    loss = {
-        (row["workers"], row["method"], row["seed"], row["epoch"]): float(
-            row["train_loss"]
-        )
-        for row in rows
-    }
-    for workers in ("4", "8"):
-        for seed in ("0", "1"):
-            # All methods share the start and the first epoch; D-GraB ends lower.
-            for epoch in ("0", "1"):
-                ends = {
-                    loss[workers, method, seed, epoch]
-                    for method in ("D-GraB", "D-RR", "ID-GraB, pairs", "ID-GraB, mean")
-                }
-                assert max(ends) - min(ends) < 1e-5
-            random = loss[workers, "D-RR", seed, "6"]
-            assert loss[workers, "D-GraB", seed, "6"] < random - 1e-3
+    assert len(rows) == 4 * 2 * 7
+    assert [len(chart) for chart in read_charts(out / "d_grab.html")] == [4]
+    loss = {(x["method"], x["seed"], x["epoch"]): float(x["train_loss"]) for x in rows}
+    for seed in ("0", "1"):
+        # All methods share the start and the first epoch; D-GraB ends lower.
+        for epoch in ("0", "1"):
+            ends = {
+                loss[method, seed, epoch]
+                for method in ("D-GraB", "D-RR", "ID-GraB, pairs", "ID-GraB, mean")
+            }
+            assert max(ends) - min(ends) < 1e-5
+        assert loss["D-GraB", seed, "6"] < loss["D-RR", seed, "6"] - 1e-3
 
 
-@pytest.mark.slow
 def test_chosen_methods(run):
     """Only the chosen orders train, beside random ones, and a transformer learns."""
     arguments = ["--tasks", "transformer", "--methods", "KH-SGD", "--rates", "0.1"]

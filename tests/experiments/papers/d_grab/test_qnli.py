@@ -337,7 +337,6 @@ def test_bad_options(fails, tmp_path, arguments, message):
     fails(message, *COMMAND, "--data-dir", ".", "--encoder", ".", *arguments)
 
 
-@pytest.mark.slow
 def test_command(run, model, tmp_path, monkeypatch):
     """The table states the settings, and has the best and the published rate."""
     # The tiny random model hides the label; the sentence's token reveals it.

@@ -4,7 +4,6 @@ import functools
 
 import jax.numpy as jnp
 import numpy as np
-import pytest
 from rich.console import Console
 
 import decentral_jax as dj
@@ -20,7 +19,6 @@ def test_a_name_selects_only_its_algorithm():
     assert list(catalog.select(entries, ["CSER", "DEF"])) == ["CSER", "DEF"]
 
 
-@pytest.mark.slow
 def test_one_run_gives_both_variants(tmp_path, monkeypatch):
     options = def_a.ErrorFeedback(
         model="logistic", iterations=8, evaluations=2, seeds=1, rates=(0.1,)

@@ -162,7 +162,6 @@ def test_the_problem_is_not_convex_and_the_workers_differ():
     assert np.linalg.eigvalsh(hessian)[0] < -0.01
 
 
-@pytest.mark.slow
 def test_command(run):
     options = "--workers 2 4 --targets 0.2 --rates 0.25 1 --rounds 3 --seeds 2"
     folder = run("spectral-gap", *options.split(), "--iterations", "300")

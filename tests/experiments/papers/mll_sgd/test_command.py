@@ -11,7 +11,6 @@ SMALL = ["--hubs", "2", "--workers", "5", "--tau", "2", "--q", "2", "--seeds", "
 SMALL += ["--rounds", "12", "--evaluations", "12", "--learning-rate", "0.5"]
 
 
-@pytest.mark.slow
 def test_hierarchy_rates_and_slots(run):
     parts = ("hierarchy", "rates", "slots")
     out = run("mll-sgd", *SMALL, "--parts", *parts)
@@ -44,7 +43,6 @@ def test_hierarchy_rates_and_slots(run):
     assert waited["distributed SGD, waiting"] > waited["Local SGD, waiting"] > 48
 
 
-@pytest.mark.slow
 def test_shapes(run):
     """One hub with all workers, and hubs with one worker each."""
     shape = ["--hubs", "2", "--workers", "1", "--parts", "shapes"]
@@ -53,7 +51,6 @@ def test_shapes(run):
     assert names == {"1 hub x 2 workers", "2 hubs x 1 worker"}
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("workers", [8, 100])
 def test_rates_have_the_published_mean(workers):
     rates = mll_sgd.distributions(workers)
@@ -64,7 +61,6 @@ def test_rates_have_the_published_mean(workers):
     assert (rates["10% .1, rest .6"] == 0.1).sum() == max(workers // 10, 1)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
