@@ -315,7 +315,6 @@ make all  # twice
     ]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     "wrong",
     [

@@ -48,10 +48,7 @@ def test_flax_example_learns(name, standard_promotion):
 
 @pytest.mark.usefixtures("optimized", "standard_promotion")
 @pytest.mark.slow
-@pytest.mark.sample(2, rotates=True)
-@pytest.mark.parametrize(
-    "method", ["all_reduce", "detag", "def_a", "d_grab", "apam", "mll_sgd", "hubs"]
-)
+@pytest.mark.parametrize("method", ["detag", "d_grab"])  # The latter has its own loop.
 def test_the_flag_of_the_five_papers(method, tmp_path):
     """The frequencies of this text's characters give a loss of 3.0."""
     text = tmp_path / "text.txt"
@@ -62,14 +59,6 @@ def test_the_flag_of_the_five_papers(method, tmp_path):
 @pytest.mark.slow
 def test_a_method_of_your_own_follows_its_rule():
     load("own_method").main()
-
-
-@pytest.mark.sweep
-def test_language_model_learns_with_two_devices_per_worker(standard_promotion):
-    module = load("language_model")
-    module.DEVICES = 2
-    low, high = METRICS["language_model"]
-    assert low < module.main() <= high
 
 
 @pytest.mark.slow

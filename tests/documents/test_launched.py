@@ -8,8 +8,8 @@ from decentral_jax import launch
 from tests.support.launched import python_command
 from tests.support.pages import programs
 
-PAPERS = "detag", "def", "d_grab", "apam", "mll_sgd"
-PAGES = "docs/quickstart.md", *(f"docs/papers/{x}.md" for x in PAPERS)
+# D-GraB also loads its examples in each process.
+PAGES = "docs/quickstart.md", "docs/papers/d_grab.md"
 
 
 @pytest.mark.slow

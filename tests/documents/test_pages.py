@@ -39,7 +39,6 @@ def anchors(page):
     return {heading.replace(" ", "-") for heading in words} | set(named)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("page", PAGES, ids=str)
 def test_links_lead_somewhere(page):
     text = re.sub(r"```.*?```", "", (ROOT / page).read_text("utf-8"), flags=re.S)
@@ -83,7 +82,6 @@ def test_pages_show_their_programs(page, monkeypatch):
     assert copies.updated(text) == text, "run python docs/copies.py"
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("name", dj.algorithms.__all__)
 def test_an_algorithm_explains_each_argument(name):
     algorithm = getattr(dj, name)
@@ -103,7 +101,6 @@ ALGORITHM_TABLES = "averages", "gossip", "local_steps"
 WITHOUT_LINK = {"all_reduce_sgd", "send_less", "k_gt"}
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("name", sorted(set(dj.algorithms.__all__) - WITHOUT_LINK))
 def test_an_algorithm_and_its_row_link_the_paper(name):
     references = inspect.getdoc(getattr(dj, name)).partition("\nReferences:\n")[2]
@@ -113,7 +110,6 @@ def test_an_algorithm_and_its_row_link_the_paper(name):
     assert row.endswith(f"]({address[0]}) |")
 
 
-@pytest.mark.quick
 def test_the_package_lists_its_commands(capsys):
     assert main([]) == 0
     listed = set(re.findall(r"-m decentral_jax\.(\w+)", capsys.readouterr().out))
@@ -152,7 +148,6 @@ def test_examples_of_some_modules_run_by_themselves():
     assert done.returncode == 0, done.stdout
 
 
-@pytest.mark.quick
 def test_tables_have_all_algorithms_and_compressors():
     rows = re.findall(r"^\| `dj\.(\w+)` \|", generated(*ALGORITHM_TABLES), re.M)
     assert sorted(rows) == sorted(dj.algorithms.__all__)
@@ -186,7 +181,6 @@ PAPER_OF = dict(
 )
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("file", PAPERS_FILES)
 def test_a_papers_file_shows_the_way_to_its_collectives(file, standard_promotion):
     """Each function on a way calls the next, while the paper's algorithm is traced."""
@@ -231,7 +225,6 @@ def test_a_papers_file_shows_the_way_to_its_collectives(file, standard_promotion
         assert any(follows(x, [*way, ("parallel.py", collective)]) for x in stacks), way
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/development.md"])
 def test_the_recipes_name_files_and_tables_that_exist(page):
     """A path may be relative to any folder; `NAME` of `file` must be in that file."""

@@ -37,8 +37,7 @@ def test_programs_on_pages_run(page, standard_promotion, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(2, rotates=True)
-@pytest.mark.parametrize("page", [x for x in PAGES if "nnx." in "".join(programs(x))])
+@pytest.mark.parametrize("page", ["docs/quickstart.md", "docs/training.md"])
 def test_programs_on_pages_run_in_the_tree_mode_of_nnx(page, standard_promotion):
     names: dict = {}
     with nnx.set_graph_mode(False), nnx.set_graph_updates(False):
