@@ -63,6 +63,10 @@ RUNS = {
     "suite-optimizers": _suite(
         f"--optimizers Muon Lion AdaBelief Adafactor --calls {_ANY_OPTIMIZER}"
     ),
+    "suite-microbatches": _suite(
+        "--tasks ResNet ResNet-GroupNorm --calls D-GraB fixed-microbatches "
+        "--factors 0.25"
+    ),
     "suite-32-workers": _suite(f"{_LARGER} ring one-peer --workers 32"),
     "suite-longer": _suite(f"{_LARGER} flat-200 --steps 4000"),
     "worth": Run("worth", ("all_reduces", "worth")),

@@ -161,6 +161,12 @@ def d_grab(job: Job, rate: Rate) -> Optimizer:
     return optax.chain(order, plain(job, rate))
 
 
+def fixed_microbatches(job: Job, rate: Rate) -> Optimizer:
+    """An all-reduce with the microbatches of D-GraB, in random orders."""
+    order = dj.random_reshuffling(2 * (job.task.steps // EPOCHS))
+    return optax.chain(order, dj.average_gradients(), plain(job, rate))
+
+
 def diloco(job: Job, rate: Rate, period: int, bits: int = 32) -> Optimizer:
     """DiLoCo, with the outer optimizer that did best on the seen tasks."""
     outer = optax.sgd(*DILOCO_OUTER[period], nesterov=True)
@@ -235,6 +241,7 @@ CALLS = {
     "hubs": Call(hubs, _is_usual, has_hubs=True),
     "master": Call(master, _has_adamw_or_sgd),
     "D-GraB": Call(d_grab, _has_adamw_or_sgd, has_epochs=True),
+    "fixed-microbatches": Call(fixed_microbatches, _has_adamw_or_sgd, has_epochs=True),
     # The rivals of send_less at the ratio 30.
     "DiLoCo": Call(_with(diloco, period=30)),
     "DiLoCo-4-bits": Call(_with(diloco, period=4, bits=4)),

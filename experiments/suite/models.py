@@ -66,6 +66,7 @@ class ResNet(nn.Module):
     """Two residual blocks. Each worker has its own batch statistics."""
 
     widths: tuple[int, ...] = (16, 32)
+    has_group_norm: bool = False  # in place of batch normalization
 
     @nn.compact
     def __call__(self, batch: tuple[jax.Array, jax.Array], train: bool) -> jax.Array:
@@ -73,6 +74,8 @@ class ResNet(nn.Module):
 
         def convolve(x: jax.Array, width: int, size: int, stride: int) -> jax.Array:
             x = nn.Conv(width, (size, size), stride, use_bias=False)(x)
+            if self.has_group_norm:
+                return nn.GroupNorm(num_groups=4)(x)
             return nn.BatchNorm(use_running_average=not train, momentum=0.9)(x)
 
         images, labels = batch

@@ -19,8 +19,8 @@ class Suite(settings.RunOptions):
     """Number of seeds; each seed sets the initial model and the order of the data."""
     data_dir: Path | None = None
     """Folder with MNIST, CIFAR-10, Tiny Shakespeare, and WikiText-2."""
-    tasks: tuple[TaskName, ...] = get_args(TaskName)
-    """The tasks to train."""
+    tasks: tuple[Literal[TaskName, "ResNet-GroupNorm"], ...] = get_args(TaskName)
+    """The tasks to train. The ResNet with group normalization is only a control."""
     optimizers: tuple[OptimizerName, ...] = get_args(OptimizerName)
     """The optimizers. Each trains those of the tasks for which its rate is tuned."""
     calls: tuple[str, ...] = ("DeTAG", "send_less-30")

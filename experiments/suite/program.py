@@ -14,6 +14,7 @@ import optax
 import decentral_jax as dj
 from decentral_jax._traffic.one_period import CommunicationCosts, costs_of_step
 from experiments.suite.calls import Call, Job
+from experiments.suite.models import ResNet
 from experiments.suite.tasks import EPOCHS, Batch, Task, reshuffled, take
 
 
@@ -87,8 +88,8 @@ def _gradient(task: Task, state: State, batch: Batch) -> tuple[Any, Any]:
         return task.model.apply(variables, batch, train=True, mutable=["batch_stats"])
 
     gradient = jax.grad(loss, has_aux=True)
-    # Only the ResNet has statistics, and its convolutions are faster in turns.
-    return (dj.in_turns(gradient) if state.statistics else gradient)(state.params)
+    has_convolutions = isinstance(task.model, ResNet)  # They are faster in turns.
+    return (dj.in_turns(gradient) if has_convolutions else gradient)(state.params)
 
 
 @functools.partial(jax.jit, static_argnums=0)

@@ -208,6 +208,12 @@ def resnet(data_dir: Path) -> Task:
     )
 
 
+def resnet_with_group_norm(data_dir: Path) -> Task:
+    """The ResNet, in which an example's loss does not depend on its batch."""
+    model = models.ResNet(has_group_norm=True)
+    return dataclasses.replace(resnet(data_dir), model=model)
+
+
 def dirichlet(data_dir: Path) -> Task:
     """Classifies MNIST, of which each worker has mostly two or three digits."""
     mnist = _small_mnist(data_dir)
@@ -229,6 +235,7 @@ TASKS = {
     "Dirichlet": dirichlet,
     "LSTM": lstm,
     "VAE": vae,
+    "ResNet-GroupNorm": resnet_with_group_norm,
 }
 # The constants of the calls were chosen on these tasks, with these optimizers.
 SEEN_TASKS = "transformer", "LSTM", "VAE"

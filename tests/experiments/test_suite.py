@@ -32,18 +32,20 @@ def made_up_data(monkeypatch):
     tasks._small_mnist.cache_clear()
 
 
-def job_of(name, optimizer=None):
+def job_of(name, optimizer):
     task = dataclasses.replace(tasks.TASKS[name]("unread"), steps=40)
-    return calls.Job(task, optimizer or next(iter(task.rates)))
+    return calls.Job(task, optimizer)
 
 
-@pytest.mark.sample(2, rotates=True)
 @pytest.mark.parametrize(
     ("name", "optimizer"),
     [
-        *((name, None) for name in tasks.TASKS),
-        *(("VAE", x) for x in ("Muon", "Lion", "AdaBelief")),
+        ("transformer", "Muon"),
+        ("ResNet", "SGD"),
+        ("Dirichlet", "AdamW"),
         ("LSTM", "Adafactor"),
+        ("VAE", "Lion"),
+        ("VAE", "AdaBelief"),
     ],
 )
 def test_each_task_learns(name, optimizer):
@@ -53,12 +55,22 @@ def test_each_task_learns(name, optimizer):
     assert result.sent == pytest.approx(1.75)
 
 
-@pytest.mark.sample(3, rotates=True)
-@pytest.mark.parametrize("name", calls.CALLS)
-def test_each_call_learns_with_adamw_and_with_sgd(name):
-    for optimizer, rate in ("AdamW", 0.002), ("SGD", 0.001):
-        result = program.train(job_of("VAE", optimizer), calls.CALLS[name], [rate], 1)
-        assert result.losses[0, 0] < 132  # It begins above 136, which is 196 ln 2.
+# These have their own settings, or their own loop. The manual's tests run the others.
+@pytest.mark.parametrize(
+    ("name", "optimizer"),
+    [
+        ("DEF-A", "SGD"),
+        ("master", "SGD"),
+        ("D-GraB", "AdamW"),
+        ("fixed-microbatches", "SGD"),
+        ("DiLoCo-4-bits", "AdamW"),
+        ("PowerSGD", "SGD"),
+    ],
+)
+def test_a_call_learns(name, optimizer):
+    rate = {"AdamW": 0.002, "SGD": 0.001}[optimizer]
+    result = program.train(job_of("VAE", optimizer), calls.CALLS[name], [rate], 1)
+    assert result.losses[0, 0] < 132  # It begins above 136, which is 196 ln 2.
 
 
 def test_dirichlet_shards_divide_all_examples_unequally():
