@@ -139,14 +139,14 @@ def dsgt(
       >>> import decentral_jax as dj
       >>> tx = dj.dsgt(0.1, dj.topology.ring(8))
     """
-    tracking = transforms.track_gradients(
-        topology, order=order, wire_dtype=wire_dtype, axis_name=axis_name
-    )
-    # In the other order, a worker's newest gradient enters its tracker unmixed. With
-    # changing neighbors, the tracker is about as noisy as that gradient, too.
+    # With "combine_then_adapt", a worker's newest gradient enters its tracker unmixed.
+    # With changing neighbors, the tracker is about as noisy as that gradient, too.
     is_quieter = order == "adapt_then_combine" and isinstance(topology, Topology)
     noise = variance_after_round(topology) if is_quieter else None
     local = local_optimizer(optimizer, axis_name, noise=noise)
+    tracking = transforms.track_gradients(
+        topology, order=order, wire_dtype=wire_dtype, axis_name=axis_name
+    )
     mixing = transforms.gossip(
         topology, order=order, wire_dtype=wire_dtype, axis_name=axis_name
     )

@@ -380,7 +380,7 @@ BAD = {
         "ValueError: .*in batch 11",
     ),
     "a short later seed": (
-        {"batches": lambda x: batches(x)[x:]},
+        {"batches": lambda x: iter(batches(x)[x:])},
         "ValueError: .*got 11",
     ),
     "a dictionary": ({"batches": {"x": batches(0)}}, "TypeError: batches must yield"),
@@ -404,7 +404,7 @@ BAD = {
         {"steps": 13, "batches": lambda seed: iter(batches(seed))},
         "ValueError: .*steps=13 batches, got 12",
     ),
-    "a short list": ({"batches": [*batches(0)[:3]]}, "ValueError: .*got 3"),
+    "an empty list": ({"batches": []}, "ValueError: .*got 0"),
     "a stream without steps": ({"steps": None}, "TypeError: steps is needed"),
     "uneven batches": ({"workers": 3}, "ValueError: .*multiple of 3 examples"),
     "no steps": ({"steps": 0}, "ValueError: steps"),

@@ -71,9 +71,8 @@ BOUNDED = {
     "it opens a folder only to flush it": {
         "sites/_runtime/_folder.py": "os.open",
     },
-    "they read files that are installed with scikit-learn or Python": {
+    "they read files that are installed with scikit-learn": {
         "experiments/data/images.py": "np.loadtxt",
-        "experiments/quality/data.py": "path.read_bytes",
     },
     "they read the repository or the kernel, or copy files of a model": {
         "_processes/_tpus.py": "(device/x).read_text",
