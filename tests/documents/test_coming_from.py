@@ -228,9 +228,9 @@ def test_the_fsdp_recipe_learns_on_shards(capsys, caplog, standard_promotion):
         arrays = [x for x in jax.tree.leaves(tree) if x.size >= 16 * 256]
         return [x.addressable_shards[0].data.size / (16 * 256) for x in arrays]
 
-    # Two arrays each: the parameters, Adam's moments, and three copies of `send_less`.
+    # Two arrays each: the parameters, Adam's moments, and five copies of `send_less`.
     assert shares((plain["params"], plain["opt_state"])) == [1 / 8] * 6
-    assert shares((converted["params"], converted["opt_state"])) == [1 / 4] * 12
+    assert shares((converted["params"], converted["opt_state"])) == [1 / 4] * 16
     assert shares(converted["model"]) == [1 / 4] * 2
     assert converted["params"]["hidden"].sharding.spec == jax.P("workers", "data")
     assert converted["batch"].addressable_shards[0].data.shape == (1, 16, 16)
