@@ -408,7 +408,7 @@ def _end(members: list[subprocess.Popen], received: list[int], grace: float) -> 
             deadline = now + grace
             if now > notice_at:
                 notice_at = math.inf
-                _say(f"waiting for process {running} to end: a second signal kills it")
+                _say(f"waiting for the processes {running}: a second signal kills them")
         elif now > deadline:
             if running:
                 _say(

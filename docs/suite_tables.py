@@ -41,12 +41,12 @@ class Cell(NamedTuple):
 ADVICE = [
     (
         "Bytes are scarce.",
-        "[`dj.send_less(optimizer, ratio=30)`](quickstart.md)",
+        "[`dj.send_less(optimizer, ratio=30)`](slow_networks.md)",
         "send_less-30",
     ),
     (
         "Bytes are very scarce.",
-        "[`dj.send_less(optimizer, ratio=200)`](slow_networks.md)",
+        "[`dj.send_less(optimizer, ratio=200)`](slow_networks.md#pick-a-ratio)",
         "send_less-200",
     ),
     (
@@ -81,12 +81,6 @@ ADVICE = [
         "A few workers are slow, on a fast network.",
         "[a master with `dj.weight_prediction`](papers/apam.md#with-adamw)",
         "master",
-    ),
-    (
-        "You train for many epochs.",
-        "An all-reduce that reshuffles. These figures are those of its rival, "
-        "[D-GraB](papers/d_grab.md#with-adamw).",
-        "D-GraB",
     ),
 ]
 ANY_OPTIMIZER = "DeTAG", "send_less-30", "send_less-200", "D2", "MLL-SGD"
@@ -126,7 +120,11 @@ def _percent(share: str | float) -> str:
     return f"{round(float(share))}"
 
 
-def _sent(chosen: Iterable[Cell]) -> str:
+def _sent(chosen: Sequence[Cell]) -> str:
+    # The suite counts the all-reduces that simulate a master. A worker of a real one
+    # sends its gradient.
+    if chosen[0].call == "master":
+        return "1"
     return f"{statistics.median(float(x.sent) for x in chosen):.2g}"
 
 
@@ -182,6 +180,17 @@ def shares() -> str:
     return _by_row(cells(*MAIN), [*ANY_OPTIMIZER, best_rival], lambda x: x.program)
 
 
+def microbatches() -> str:
+    """Returns the shares of D-GraB and of its control, with each normalization."""
+    calls = "D-GraB", "fixed-microbatches"
+    rows: dict[str, list[str]] = {}
+    for x in cells("suite-microbatches"):
+        if x.call in calls:
+            share = f"{_percent(x.share)} ± {_percent(x.error)}"
+            rows.setdefault(x.task, [x.task]).append(share)
+    return _grid(["", *calls], rows.values())
+
+
 def larger() -> str:
     """Returns the shares with more workers, and with more steps."""
     runs = {"suite-32-workers": "32 workers", "suite-longer": "4,000 steps"}
@@ -194,5 +203,5 @@ def larger() -> str:
 
 TABLES = {
     "advice": advice,
-    **{f"suite_{x.__name__}": x for x in (summary, shares, larger)},
+    **{f"suite_{x.__name__}": x for x in (summary, shares, microbatches, larger)},
 }

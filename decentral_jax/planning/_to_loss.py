@@ -5,8 +5,8 @@ from typing import NamedTuple
 # The share of an all-reduce's gain over one worker that `dj.send_less` keeps in equal
 # steps, by its ratio. These are medians of `python -m experiments suite` at the tuned
 # learning rates, with eight workers.
-SHARES = {30: 0.88, 200: 0.70}
-SHARES_ON_DIFFERENT_DATA = {30: 0.70}
+SHARES = {30: 0.93, 200: 0.68}
+SHARES_ON_DIFFERENT_DATA = {30: 0.68}
 
 # With a perfect network, n machines reach a loss in n ** SCALING times fewer steps than
 # one. From `benchmarks.race`, whose batches are so small that more of them help.

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.support.pages import marked
+from tests.support.pages import marked, programs
 
 NUMBER = re.compile(r"\d[\d,]*\.?\d*")
 
@@ -26,10 +26,16 @@ def assert_is_shown(printed, shown):
 @pytest.mark.slow
 def test_the_tables(capsys, standard_promotion):
     names = {}
-    exec(marked("compare-nnx"), names)
-    assert_is_shown(capsys.readouterr().out, marked("compare-table"))
-    exec(marked("compare-linen"), names)
-    assert_is_shown(capsys.readouterr().out, marked("compare-papers"))
+    tables = {
+        marked("compare-nnx"): marked("compare-table"),
+        marked("compare-linen"): marked("compare-papers"),
+    }
+    for program in programs("docs/compare.md"):
+        exec(program, names)
+        printed = capsys.readouterr().out
+        if program in tables:
+            assert_is_shown(printed, tables.pop(program))
+    assert not tables
     result = names["result"]
     for paper in "DeTAG", "DEF-A", "D-GraB", "APAM", "MLL-SGD":
         assert result.share(paper) > 0.9

@@ -83,6 +83,8 @@ def test_every_algorithm_tells_the_noise_that_its_optimizer_gets(name):
     gradients = np.reshape(states_in(state, Seen)[0].gradient, (8, -1))
     # A tracker may have more noise than own gradients, but part of it cancels in time.
     measured = min(gradients.var() / gradients.mean(0).var(), 8)
+    if algorithm.arguments.get("streaming") or "flat" in name:
+        measured = 1  # The flat rule makes up for the noise itself.
     assert 0.8 < told(state) / measured < 1.25
 
 

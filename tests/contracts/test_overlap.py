@@ -67,7 +67,8 @@ def label(algorithm):
         for name in ("streaming", "different_data", "as_published")
         if algorithm.arguments.get(name)
     ]
-    return algorithm.build.__name__ + (f"({', '.join(options)})" if options else "")
+    name = algorithm.build.__name__.replace("_streamed", "stream_changes")
+    return name + (f"({', '.join(options)})" if options else "")
 
 
 @functools.cache

@@ -10,6 +10,7 @@ import optax
 import pytest
 
 import decentral_jax as dj
+from decentral_jax.planning import _to_loss
 from experiments.suite import calls, tasks
 from experiments.support.examples import load
 from tests.support.layouts import LAYOUTS
@@ -105,3 +106,14 @@ def test_the_readme_has_the_measured_shares(monkeypatch):
         shares += tables.median(cells), float(tables.worst(cells).share)
     printed = re.findall(r"(\d+)%", marked("readme-shares"))
     assert printed == [f"{x:.0f}" for x in shares]
+
+
+def test_the_planner_has_the_measured_shares(monkeypatch):
+    monkeypatch.syspath_prepend(DOCS)
+    tables = importlib.import_module("suite_tables")
+
+    def share(call):
+        return round(tables.median(tables.at_tuned_rate(tables.counted(call)))) / 100
+
+    assert {x: share(f"send_less-{x}") for x in (30, 200)} == _to_loss.SHARES
+    assert {30: share("different-data")} == _to_loss.SHARES_ON_DIFFERENT_DATA

@@ -17,10 +17,13 @@ from tests.support.paths import ROOT
 from tests.support.waiting import LONGEST_WAIT
 
 pytestmark = pytest.mark.usefixtures("no_warnings")
+WITH_OWN_TESTS = "README.md", "docs/compare.md"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", list(filter(programs, PAGES[1:])))
+@pytest.mark.parametrize(
+    "page", [x for x in PAGES if programs(x) and x not in WITH_OWN_TESTS]
+)
 def test_programs_on_pages_run(page, standard_promotion, capsys):
     """In their order, as a reader would, and they print the numbers in comments."""
     names: dict = {}
@@ -34,6 +37,8 @@ def test_programs_on_pages_run(page, standard_promotion, capsys):
             else:
                 assert line == value
         assert len(printed) >= len(told)
+    if page == "docs/compose.md":
+        names["test_relay_sum"]()
 
 
 @pytest.mark.slow
@@ -67,17 +72,6 @@ def test_the_readme_counts_the_algorithms():
     # `detached_sgd` is another name for two of the others.
     count = re.search(r"\d+", marked("readme-algorithms"))[0]
     assert int(count) == len(dj.algorithms.__all__) - 1
-
-
-@pytest.mark.slow
-def test_programs_of_the_quickstart_reach_their_accuracy(capsys, standard_promotion):
-    names = {}
-    for program in marked("quickstart-nnx"), marked("quickstart-linen"):
-        exec(program, names)
-        # Two-bit messages amplify rounding, so the second digit depends on the devices.
-        promised = float(program.rpartition("  # about ")[2])
-        printed = float(capsys.readouterr().out.split()[-1])
-        assert printed == pytest.approx(promised, abs=0.015)
 
 
 @pytest.mark.slow
@@ -126,14 +120,6 @@ def test_two_set_up_commands():
     assert len(commands) == 2
     assert commands[0].endswith("python -m experiments papers")
     assert commands[1].endswith("python -m pytest")
-
-
-@pytest.mark.slow
-def test_the_guides_own_test_passes(standard_promotion):
-    names = {}
-    for program in programs("docs/compose.md"):
-        exec(re.sub(r"^print\(.*", "", program, flags=re.M), names)
-    names["test_relay_sum"]()
 
 
 @pytest.mark.slow

@@ -59,7 +59,8 @@ def test_our_options_are_timed_beside_those_of_xla(monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_whole_check_passes():
+def test_the_whole_check_passes(monkeypatch):
+    monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")  # for optax.adam
     launch = "-m", "decentral_jax.launch", "--processes", "2"
     words = [sys.executable, *launch, "-m", "decentral_jax", "check"]
     done = subprocess.run(words, capture_output=True, text=True, timeout=LONGEST_WAIT)
