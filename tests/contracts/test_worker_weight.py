@@ -54,8 +54,9 @@ def on_workers(train, shape):
     return run
 
 
+# `dj.stream_changes` is only a part, which comes after the optimizer in a chain.
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize("name", [x for x in ALGORITHMS if x != "stream_changes"])
 def test_an_algorithm_weighs_or_refuses(name):
     algorithm = ALGORITHMS[name]
     run = on_workers(trainer(algorithm.make(0.1)), algorithm.shape)
