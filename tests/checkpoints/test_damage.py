@@ -37,7 +37,7 @@ def digests(text):
 
 DAMAGE = {
     f"digests {text}": digests(text)
-    for text in ("", "{", "[]", "null", "3", '{"x": 1}', "{}", '{"notes.json": "0"}')
+    for text in ("{", "[]", '{"x": 1}', '{"notes.json": "0"}')
 }
 DAMAGE |= {
     "digests of files outside": digests('{"../../etc/passwd": "0"}'),

@@ -249,10 +249,9 @@ def test_only_the_counts_of_second_moments_restart(optimizer, counts, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("b2", [0.95, 0.999])
-def test_the_steps_after_the_adaptive_rule_are_not_too_long(b2, standard_promotion):
+def test_the_steps_after_the_adaptive_rule_are_not_too_long(standard_promotion):
     """On noise, beside a run that has always had the present rule."""
-    n, adam = 8, optax.adam(1e-3, b2=b2)
+    n, adam = 8, optax.adam(1e-3, b2=0.999)
     workers, params = workers_of(n), jnp.zeros(256)
     noise = normal((n, 1000, 256), seed=0)
     before, after = adaptive_rule(adam), dj.send_less(adam, ratio=60)

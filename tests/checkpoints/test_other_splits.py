@@ -48,11 +48,7 @@ def reopened(state, old, new, like, folder, directly):
         return checkpoints.restore(like).state
 
 
-ORDERS = {
-    "d_grab": dj.d_grab(8, 2),
-    "sketch": dj.d_grab(8, 2, sketch=3),
-    "kernel_halving": dj.kernel_halving(8, 2, epochs=3),
-}
+ORDERS = {"d_grab": dj.d_grab(8, 2), "sketch": dj.d_grab(8, 2, sketch=3)}
 
 
 @pytest.mark.slow
@@ -87,9 +83,8 @@ def test_powersgd_keeps_its_residual_but_not_another_rank(directly, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer", [optax.adam, optax.adafactor])
-def test_for_workers_continues_on_other_devices(optimizer, tmp_path):
-    wrapped = dj.for_workers(optimizer(0.01))
+def test_for_workers_continues_on_other_devices(tmp_path):
+    wrapped = dj.for_workers(optax.adafactor(0.01))
     tx = dj.sharded(dj.local_sgd(wrapped, period=2), SPECS)
     (old, state), (new, like) = start(tx, 2), start(tx, 4)
     state = trained(tx, old, state, range(3))

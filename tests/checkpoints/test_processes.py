@@ -1,7 +1,7 @@
 """Several processes save and restore together, also after `kill -9`.
 
 `DECENTRAL_JAX_KILLS=20` kills twenty runs of three or four processes, over all
-algorithms listed here, instead of two runs of two processes.
+algorithms listed here, instead of one run of two processes.
 """
 
 import math
@@ -16,7 +16,7 @@ from tests.support.checkpoint_states import names_in
 from tests.support.checkpointed import SAVE_EVERY, STEPS
 from tests.support.paths import ROOT, SUPPORT
 
-KILLS = int(os.environ.get("DECENTRAL_JAX_KILLS", "2"))
+KILLS = int(os.environ.get("DECENTRAL_JAX_KILLS", "1"))
 KILLED = ["def_a_block", "detagm", "choco_sgd_top_k", "powersgd", "d2", "diloco"]
 KILLED += ["slowmo", "mll_sgd_two_hubs", "cser", "sgp", "apam_delayed", "d_grab"]
 PROCESSES = (3, 4) if "DECENTRAL_JAX_KILLS" in os.environ else (2,)

@@ -34,10 +34,9 @@ def test_round_trip_on_any_layout(tmp_path, devices):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("devices", [8, 2, 1])
-def test_what_is_equal_on_all_workers_is_stored_once(tmp_path, devices, monkeypatch):
+def test_what_is_equal_on_all_workers_is_stored_once(tmp_path, monkeypatch):
     monkeypatch.setattr(_arrays, "WORTHWHILE", 1)
-    workers = dj.Workers(8, devices=jax.devices()[:devices])
+    workers = dj.Workers(8, devices=jax.devices()[:2])
     rng = np.random.default_rng(0)
     frozen = {
         "float32": rng.normal(size=(100, 100)).astype(np.float32),

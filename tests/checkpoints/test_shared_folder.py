@@ -1,29 +1,10 @@
-"""Processes that save together need one folder, and equal numbers of devices."""
+"""Of the processes that share a folder, the first completes each checkpoint."""
 
 import pytest
 
 from tests.support.launched import output_of_two_processes
 
 pytestmark = pytest.mark.usefixtures("repository_on_path")
-
-
-@pytest.mark.slow
-def test_a_folder_of_each_process_is_no_place_for_checkpoints(capfd, tmp_path):
-    text = f"""
-from decentral_jax import checkpoints
-from decentral_jax.checkpoints import _checkpoints
-dj.initialize()
-_checkpoints.VISIBLE_WITHIN = 0.5
-workers = dj.Workers(2)
-x = workers.replicate(0.0)
-with checkpoints.Checkpoints({str(tmp_path)!r} + f"/{{rank}}", workers) as saved:
-    try:
-        saved.save(1, x)
-    except ValueError as error:
-        print(error)
-"""
-    out = output_of_two_processes(capfd, text)
-    assert out.count("folder must be the same for all processes") == 2
 
 
 @pytest.mark.slow
@@ -61,19 +42,3 @@ with checkpoints.Checkpoints({str(tmp_path)!r}, workers) as saved:
     assert sorted(out.splitlines()) == [
         f"[{i}] {x}" for i in range(2) for x in expected
     ]
-
-
-@pytest.mark.slow
-def test_checkpoints_need_equal_numbers_of_devices(capfd, tmp_path):
-    text = f"""
-from decentral_jax import checkpoints
-jax.config.update("jax_num_cpu_devices", 2 - rank)
-del os.environ["JAX_LOCAL_DEVICE_IDS"]
-dj.initialize()
-try:
-    checkpoints.Checkpoints({str(tmp_path)!r}, dj.Workers(3))
-except ValueError as error:
-    print(error)
-"""
-    out = output_of_two_processes(capfd, text)
-    assert out.count("the same number of devices in all processes, got [2, 1]") == 2

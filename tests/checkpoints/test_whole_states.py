@@ -108,7 +108,16 @@ def test_whole_states_in_one_call(tmp_path, kind):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kind", "numbers"), [*zip(KINDS, [(4, 2), (2, 8)] * 5, strict=True)]
+    ("kind", "numbers"),
+    [
+        ("TrainState", (4, 2)),
+        ("dictionary", (2, 8)),
+        ("beside", (4, 2)),
+        ("further", (2, 8)),
+        ("nnx.split in three", (4, 2)),
+        ("nnx with a teacher", (4, 2)),
+        ("nnx.split and an average", (2, 8)),
+    ],
 )
 def test_whole_states_with_another_number_of_workers(tmp_path, kind, numbers):
     before, after = map(dj.Workers, numbers)

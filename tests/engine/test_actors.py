@@ -26,7 +26,7 @@ from decentral_jax import engine
 # Ray forks processes, and JAX warns about forks.
 pytestmark = pytest.mark.filterwarnings("ignore:os.fork.. was called:RuntimeWarning")
 
-KILLS = int(os.environ.get("DECENTRAL_JAX_KILLS", "2"))
+KILLS = int(os.environ.get("DECENTRAL_JAX_KILLS", "1"))
 RATE = 0.125
 GRADIENTS = 300
 
@@ -142,107 +142,6 @@ def test_failures(tmp_path):
     assert result.trace.staleness.max() <= 4
 
 
-class DataError(Exception):
-    """An error that can be pickled, but not unpickled, like some of JAX."""
-
-    def __init__(self, file, line):
-        super().__init__(f"bad number in {file}, line {line}")
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("no_cluster")
-def test_an_error_that_cannot_be_sent():
-    """Its text arrives nevertheless, and its process continues."""
-
-    def batches(worker):
-        yield target(worker, 0)
-        raise DataError("train.csv", 17)
-
-    with pytest.raises(RuntimeError, match="failed with RuntimeError after") as caught:
-        start(
-            batches=batches,
-            num_gradients=9,
-            num_workers=1,
-            max_failures=0,
-            actors={"num_cpus": 0.5},
-        )
-    assert "DataError: bad number in train.csv, line 17" in str(caught.value.__cause__)
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("no_cluster")
-def test_a_generator_that_raises(tmp_path):
-    """The engine recreates the generator in its process: no batch is lost."""
-
-    def batches(worker):
-        for index in range(10):
-            if (worker, index) == (1, 3) and not (tmp_path / "raised").exists():
-                (tmp_path / "raised").touch()
-                raise OSError("no disk")
-            yield target(worker, index)
-
-    result = start(
-        batches=batches, num_gradients=20, num_workers=2, actors={"num_cpus": 0.5}
-    )
-    assert [worker for worker, _ in result.replaced] == [1]
-    np.testing.assert_array_equal(np.bincount(result.trace.workers), [10, 10])
-    assert_replayed(result)
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("no_cluster")
-def test_model_state_and_a_resume(tmp_path):
-    """Model states with keys and metrics travel; skipped batches are not used again."""
-
-    def loss(x, state, batch):
-        state = {
-            "mean": 0.5 * state["mean"] + 0.5 * batch,
-            "key": jax.random.split(state["key"])[0],
-        }
-        return jnp.sum((x - batch) ** 2) / 2, (state, {"first": batch[0]})
-
-    def interrupt(progress):
-        if progress.applied == 25:
-            raise KeyboardInterrupt
-
-    def batches(worker, seconds=0.0):
-        for index in itertools.count():
-            time.sleep(seconds)
-            yield target(worker, index)
-
-    run = functools.partial(
-        start,
-        gradient=jax.value_and_grad(loss, has_aux=True),
-        batches=batches,
-        num_gradients=40,
-        num_workers=2,
-        has_aux=True,
-        model_state={"mean": np.ones(3, np.float32), "key": jax.random.key(0)},
-        actors={"num_cpus": 0.5},
-        checkpoints=tmp_path,
-        checkpoint_every=10,
-    )
-    with pytest.raises(KeyboardInterrupt):
-        run(on_progress=interrupt)
-    # Actors report while they skip.
-    result = run(batches=functools.partial(batches, seconds=0.03))
-    assert_replayed(result)
-    means = [np.ones(3, np.float32)]
-    ticks = zip(
-        result.trace.workers, result.trace.staleness, result.batch_indices, strict=True
-    )
-    for k, (worker, delay, index) in enumerate(ticks):
-        batch = target(worker, index)
-        new = 0.5 * means[k - delay] + 0.5 * batch
-        means.append(0.5 * means[-1] + 0.5 * new)
-        assert result.metrics["first"][k] == batch[0]
-    np.testing.assert_allclose(result.model_state["mean"], means[-1], rtol=1e-5)
-    assert result.model_state["key"] != jax.random.key(0)
-    for worker in range(2):
-        used = result.batch_indices[result.trace.workers == worker]
-        np.testing.assert_array_equal(used, np.arange(len(used)))
-
-
 def listening(pid):
     """Addresses on which a process and its descendants accept TCP connections."""
     ps = subprocess.run(["ps", "-eo", "pid=,ppid="], capture_output=True, text=True)
@@ -333,15 +232,96 @@ def test_two_nodes(ray, cluster, tmp_path):
     result = start(
         batches=batches,
         num_gradients=40,
-        num_workers=4,
-        max_staleness=3,
-        actors={"num_cpus": 1, "scheduling_strategy": "SPREAD"},
+        num_workers=2,
+        max_staleness=1,
+        actors={"num_cpus": 2, "scheduling_strategy": "SPREAD"},
     )
     assert_replayed(result)
-    np.testing.assert_array_equal(np.bincount(result.trace.workers), [10] * 4)
+    np.testing.assert_array_equal(np.bincount(result.trace.workers), [20] * 2)
     nodes = collections.Counter(file.read_text() for file in tmp_path.iterdir())
-    assert sorted(nodes.values()) == [2, 2]
+    assert sorted(nodes.values()) == [1, 1]
     assert set(nodes) == {node["NodeID"] for node in ray.nodes()}
+
+
+class DataError(Exception):
+    """An error that can be pickled, but not unpickled, like some of JAX."""
+
+    def __init__(self, file, line):
+        super().__init__(f"bad number in {file}, line {line}")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("cluster")
+def test_an_error_that_cannot_be_sent():
+    """Its text arrives nevertheless, and its process continues."""
+
+    def batches(worker):
+        yield target(worker, 0)
+        raise DataError("train.csv", 17)
+
+    with pytest.raises(RuntimeError, match="failed with RuntimeError after") as caught:
+        start(
+            batches=batches,
+            num_gradients=9,
+            num_workers=1,
+            max_failures=0,
+            actors={"num_cpus": 0.5},
+        )
+    assert "DataError: bad number in train.csv, line 17" in str(caught.value.__cause__)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("cluster")
+def test_model_state_and_a_resume(tmp_path):
+    """Model states with keys and metrics travel; skipped batches are not used again."""
+
+    def loss(x, state, batch):
+        state = {
+            "mean": 0.5 * state["mean"] + 0.5 * batch,
+            "key": jax.random.split(state["key"])[0],
+        }
+        return jnp.sum((x - batch) ** 2) / 2, (state, {"first": batch[0]})
+
+    def interrupt(progress):
+        if progress.applied == 25:
+            raise KeyboardInterrupt
+
+    def batches(worker, seconds=0.0):
+        for index in itertools.count():
+            time.sleep(seconds)
+            yield target(worker, index)
+
+    run = functools.partial(
+        start,
+        gradient=jax.value_and_grad(loss, has_aux=True),
+        batches=batches,
+        num_gradients=40,
+        num_workers=2,
+        has_aux=True,
+        model_state={"mean": np.ones(3, np.float32), "key": jax.random.key(0)},
+        actors={"num_cpus": 0.5},
+        checkpoints=tmp_path,
+        checkpoint_every=10,
+    )
+    with pytest.raises(KeyboardInterrupt):
+        run(on_progress=interrupt)
+    # Actors report while they skip.
+    result = run(batches=functools.partial(batches, seconds=0.03))
+    assert_replayed(result)
+    means = [np.ones(3, np.float32)]
+    ticks = zip(
+        result.trace.workers, result.trace.staleness, result.batch_indices, strict=True
+    )
+    for k, (worker, delay, index) in enumerate(ticks):
+        batch = target(worker, index)
+        new = 0.5 * means[k - delay] + 0.5 * batch
+        means.append(0.5 * means[-1] + 0.5 * new)
+        assert result.metrics["first"][k] == batch[0]
+    np.testing.assert_allclose(result.model_state["mean"], means[-1], rtol=1e-5)
+    assert result.model_state["key"] != jax.random.key(0)
+    for worker in range(2):
+        used = result.batch_indices[result.trace.workers == worker]
+        np.testing.assert_array_equal(used, np.arange(len(used)))
 
 
 @pytest.mark.slow

@@ -10,13 +10,14 @@ from tests.support.pages import marked
 
 INTERRUPTED = """
 import time
-import numpy as np
+import jax, numpy as np
 import decentral_jax as dj
 dj.initialize()
 workers = dj.Workers(2)
 count = workers.spmd(lambda state, batch: state + dj.average(batch.mean()))
 def step(state, batch):
-    time.sleep(0.01)
+    # The processes do not wait for results, and run ahead of each other.
+    time.sleep(0.01 * (1 + jax.process_index()))
     if t == 4:
         print("up")
     return count(state, batch)

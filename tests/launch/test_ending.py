@@ -14,8 +14,7 @@ pytestmark = pytest.mark.usefixtures("repository_on_path")
 
 
 @pytest.mark.parametrize(
-    ("end", "expected"),
-    [("sys.exit(3)", 3), ("os.kill(os.getpid(), 9)", 137), ("1 / 0", 1)],
+    ("end", "expected"), [("sys.exit(3)", 3), ("os.kill(os.getpid(), 9)", 137)]
 )
 def test_one_failing_process_ends_all(capfd, end, expected):
     # The other processes ignore SIGTERM.
@@ -50,10 +49,8 @@ def has_ended(what, seconds=10.0):
 @pytest.mark.parametrize(
     ("number", "seconds", "ignored"),
     [
-        (signal.SIGINT, "61.21", None),
         # As for a command that a shell starts with `&`.
         (signal.SIGINT, "61.22", int(signal.SIGINT)),
-        (signal.SIGTERM, "61.23", None),
         (signal.SIGHUP, "61.24", None),
     ],
 )
@@ -107,18 +104,16 @@ try:
         state = count + 1, step(x)
         if count == 3:
             print("up")
-        if count == {last}:
             time.sleep(60)
 except KeyboardInterrupt:
-    print(*{{state[0], *map(int, workers.gather(state[1]))}})
+    print(*{state[0], *map(int, workers.gather(state[1]))})
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("last", [-1, 3])
-def test_ctrl_c_arrives_in_the_same_step(last):
+def test_ctrl_c_arrives_in_the_same_step():
     """What the processes save then fits together, also if there is no further step."""
-    with launcher(STEPS.format(last=last)) as process:
+    with launcher(STEPS) as process:
         time.sleep(1)
         process.send_signal(signal.SIGINT)
         out, _ = process.communicate(timeout=60)

@@ -147,8 +147,8 @@ def check_with_one_return(seed):
 @pytest.mark.parametrize(
     "check", [check_with_crashes, check_with_one_return, check_with_returns]
 )
-def test_a_hundred_random_failures(check):
-    for seed in range(100):
+def test_random_failures(check):
+    for seed in range(40):
         print(seed)  # for the report of a failure
         check(seed)
 

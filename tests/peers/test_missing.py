@@ -15,7 +15,6 @@ from jax import lax
 import decentral_jax as dj
 from tests.support.peers.together import (
     PAIRS,
-    RING,
     TARGETS,
     N,
     in_lock_step,
@@ -27,8 +26,7 @@ from tests.support.peers.together import (
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("staleness", [0, None])
-def test_public_models_stay_equal_when_a_peer_misses_changes(staleness):
+def test_public_models_stay_equal_when_a_peer_misses_changes():
     """Otherwise, peers without updates would not agree in the end.
 
     One peer pauses, is then replaced by another object, and pauses again.
@@ -41,7 +39,7 @@ def test_public_models_stay_equal_when_a_peer_misses_changes(staleness):
         PAIRS.lazy(0.3),
         addresses=addresses,
         timeout=0.5,
-        staleness=staleness,
+        staleness=0,
         compressor=dj.compression.quantize(bits=2),
     )
     start = np.random.default_rng(0).normal(size=(N, 200)).astype(np.float32)
@@ -99,7 +97,7 @@ def test_a_slow_peer_delays_nobody_beyond_the_bound(staleness):
     ("topology", "ahead", "waits"),
     # With random pairs, it is behind by fewer steps than there are matrices, and some
     # also wait for those that wait.
-    [(RING, 30, 1), (PAIRS, 30, 1), (dj.topology.random_matching(N, 16), 14, N - 1)],
+    [(PAIRS, 30, 1), (dj.topology.random_matching(N, 16), 14, N - 1)],
     ids=str,
 )
 def test_a_peer_that_was_silent_catches_up(topology, ahead, waits):

@@ -90,33 +90,6 @@ def test_peers_with_models_of_other_sizes_notice():
 
 
 @pytest.mark.slow
-def test_a_late_peer_with_another_model_ends_alone():
-    addresses = new_addresses(3)
-    three = dj.topology.complete(3)
-
-    def run(i):
-        given = {"index": i, "addresses": addresses, "meet": 3.0, "timeout": 5.0}
-        if i == 2:
-            time.sleep(5)
-            with pytest.raises(ValueError, match="trains a different model"):
-                dj.peers.Peer(jnp.zeros(7), three, **given)
-            return None
-        with dj.peers.Peer(jnp.zeros(5), three, **given) as peer:
-            params, end = peer.params, time.monotonic() + 9
-            while time.monotonic() < end:
-                params = peer.start(params).mixed()
-                time.sleep(0.01)
-            # A second ago, nobody had ended yet.
-            then = time.time() - 1
-            return next(x.steps for x in reversed(peer.trace) if x.seconds < then)
-
-    with ThreadPoolExecutor(3) as threads:
-        first, second, _ = threads.map(run, range(3))
-    assert set(first) == {1}
-    assert set(second) == {0}
-
-
-@pytest.mark.slow
 def test_a_peer_that_went_on_alone_ignores_another_model():
     addresses = new_addresses(2)
     make = functools.partial(

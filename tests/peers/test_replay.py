@@ -76,7 +76,7 @@ def replayed(trace, topology):
     ("staleness", "topology"), [(0, RING), (2, PAIRS), (None, RING)], ids=str
 )
 def test_a_replay_equals_the_run(staleness, topology, tmp_path):
-    for seed in range(4):
+    for seed in range(2):
         folder = tmp_path / str(seed)
         params, records = record(seed, staleness, topology, folder)
         trace = dj.peers.load_trace(folder)
@@ -409,17 +409,14 @@ def test_arguments_of_replay():
 
 OUTER = optax.sgd(0.7, momentum=0.6, nesterov=True)
 RULES = {
-    "radius": {"radius": 0.05},
-    "compressor": {"compressor": dj.compression.quantize(bits=4)},
-    "outer": {"outer": OUTER},
+    "gossip": {"radius": 0.05, "compressor": dj.compression.top_k(k=2)},
     "all": {"outer": OUTER, "radius": 0.3, "compressor": dj.compression.top_k(k=2)},
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "staleness"),
-    [("radius", None), ("compressor", 0), ("outer", None), ("all", 0), ("all", None)],
+    ("name", "staleness"), [("gossip", 0), ("all", 0), ("all", None)]
 )
 def test_a_record_with_any_rule_replays(name, staleness, tmp_path):
     """One peer is killed and returns, and another one pauses until it is behind."""

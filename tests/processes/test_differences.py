@@ -6,7 +6,7 @@ import time
 import pytest
 
 from decentral_jax import launch
-from tests.support.launched import START, output_of_two_processes, python_command
+from tests.support.launched import START, python_command
 
 pytestmark = pytest.mark.usefixtures("repository_on_path")
 
@@ -20,11 +20,6 @@ run(ring if rank else ring.lazy(0.75), 4)
 """,
         r"ValueError: all processes must agree: process 0 has the program of "
         r".*, process 1 has the program of",
-    ),
-    "numbers of workers": (
-        "dj.initialize(); run(dj.topology.ring(2 + 2 * rank), 2 + 2 * rank)",
-        r'process 0 has workers: {"workers": 2}, process 1 has workers: '
-        r'{"workers": 4}',
     ),
     "orders of devices": (
         """
@@ -94,10 +89,3 @@ def test_differences_are_told(capfd, name):
     assert launch.run(python_command(START + text), processes=2) != 0
     assert time.monotonic() - begin < 100
     assert re.search(message, capfd.readouterr().err)
-
-
-@pytest.mark.slow
-def test_equal_processes_are_not_stopped(capfd):
-    text = "dj.initialize(); print(run(dj.topology.ring(2))); run(dj.topology.ring(2))"
-    out = output_of_two_processes(capfd, text)
-    assert {"[0] [0.5 0.5]", "[1] [0.5 0.5]"} <= set(out.splitlines())

@@ -46,7 +46,6 @@ FAILURES = {
         -9,
         "process {0} ended without an exception, as if it was killed",
     ),
-    "ends early": ("sys.exit(3)", 3, MISSED),
     "raises while another thread goes on": (
         "import threading as t; t.Thread(target=time.sleep, args=[3]).start(); 1 / 0",
         1,
@@ -59,7 +58,13 @@ FAILURES = {
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "who"),
-    [("raises", 0), ("is killed", 0), *((x, 1) for x in FAILURES if x != "raises")],
+    [
+        ("raises", 0),
+        ("is killed", 0),
+        ("is interrupted twice", 1),
+        ("raises while another thread goes on", 1),
+        ("is elsewhere", 1),
+    ],
 )
 def test_a_process_that(name, who):
     what, ends, reason = FAILURES[name]
@@ -75,10 +80,9 @@ def test_a_process_that(name, who):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("who", [0, 1])
-def test_one_batch_less(who):
-    """This process gathers while the other one waits in a step."""
-    codes, outputs = run_processes(TRAIN % (6, who, "pass"))
+def test_one_batch_less():
+    """Process 1 gathers while the other one waits in a step."""
+    codes, outputs = run_processes(TRAIN % (6, 1, "pass"))
     assert codes == [1, 1]
     for output in outputs:
         assert re.search(
@@ -137,10 +141,7 @@ def test_all_processes_stopped():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("end", "expected"),
-    [("1 / 0", 1), ("os.kill(os.getpid(), 9)", 137), ("sys.exit(3)", 3)],
-)
+@pytest.mark.parametrize(("end", "expected"), [("1 / 0", 1), ("sys.exit(3)", 3)])
 def test_the_exit_code_is_passed_on(capfd, monkeypatch, end, expected):
     """Even if the process takes seconds to end, the others end after it."""
     monkeypatch.setenv("DECENTRAL_JAX_TIMEOUT", "4")

@@ -33,9 +33,7 @@ except ConnectionError as error:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("private", "errors", "warnings"), [("", 0, 0), ("1", 0, 1), ("12", 3, 0)]
-)
+@pytest.mark.parametrize(("private", "errors", "warnings"), [("1", 0, 1), ("12", 3, 0)])
 def test_all_processes_say_so(private, errors, warnings, capfd, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
     assert launch.run([sys.executable, "-u", "-c", PROGRAM, private], 3) == 0

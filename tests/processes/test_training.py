@@ -27,21 +27,31 @@ NAMES += ["weight_prediction"]
 @pytest.mark.slow
 def test_trajectories(capfd):
     command = [sys.executable, str(SUPPORT / "one_process.py"), "float64", *NAMES]
-    ended = launch.run(command, processes=4, devices=2)
+    ended = launch.run(command, processes=2, devices=4)
     out, error = capfd.readouterr()
     assert ended == 0, error[-3000:]
     lines = sorted(line for line in out.splitlines() if "equal" in line)
-    assert lines == [f"[{i}] {len(NAMES)} equal on 4 processes" for i in range(4)]
+    assert lines == [f"[{i}] {len(NAMES)} equal on 2 processes" for i in range(2)]
 
 
 @pytest.mark.slow
 def test_kinds_of_leaves(capfd, tmp_path):
-    program = str(SUPPORT / "kinds_of_leaves.py")
-    ended = launch.run([sys.executable, program, str(tmp_path)], processes=2, devices=2)
+    """With the unusual dtypes; `tests/workers/test_workers.py` has all of them."""
+    program = """
+import sys
+import decentral_jax as dj
+from tests.support import kinds_of_leaves as kinds
+dj.initialize(timeout=120)
+kinds.DTYPES = ["bool", "bfloat16", "int4", "float8_e4m3b11fnuz"]
+kinds.check(dj.Workers(kinds.N))
+kinds.check_checkpoints(dj.Workers(kinds.N), sys.argv[1])
+print("all kinds equal")
+"""
+    ended = launch.run(python_command(program, str(tmp_path)), processes=2, devices=2)
     out, error = capfd.readouterr()
     assert ended == 0, error[-3000:]
     lines = sorted(line for line in out.splitlines() if "kinds" in line)
-    assert lines == [f"[{i}] all kinds equal on 2 processes" for i in range(2)]
+    assert lines == [f"[{i}] all kinds equal" for i in range(2)]
     # The thread that watches the other processes has not failed.
     assert "Traceback" not in error, error[-3000:]
 
@@ -59,12 +69,12 @@ def test_workers_whose_devices_belong_to_several_processes(capfd):
 @pytest.mark.slow
 def test_d_grab_on_a_split_nnx_model(capfd):
     command = [sys.executable, str(SUPPORT / "ordered_nnx_program.py")]
-    ended = launch.run(command, processes=4, devices=1)
+    ended = launch.run(command, processes=2, devices=2)
     out, error = capfd.readouterr()
     assert ended == 0, error[-3000:]
     orders, weights = ordered_nnx_program.run(is_split=False)
     assert orders[0] != orders[1]
-    assert len(out.splitlines()) == 4
+    assert len(out.splitlines()) == 2
     for line in out.splitlines():
         found = json.loads(line.partition(" ")[2])
         assert found[0] == orders
