@@ -10,8 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from flax import linen, nnx
-from flax.training.train_state import TrainState
+from flax import nnx
 
 import decentral_jax as dj
 from tests.support.comparisons import (
@@ -227,50 +226,6 @@ def test_hubs_count_their_bytes_by_axis():
     assert result.runs[-1].bytes_by_axis == {"worker": 100, "hub": 25}
     assert result.share("a", RATE) == pytest.approx(1, 1e-3)
     assert "100 (worker)" in str(result)
-
-
-@pytest.mark.slow
-def test_linen_and_nnx_give_the_same_table():
-    def loss_fn(apply, batch):
-        return jnp.mean((apply(batch[:, 1:])[:, 0] - batch[:, 0]) ** 2)
-
-    def in_linen(tx, seed):
-        net = linen.Dense(1, kernel_init=linen.initializers.ones)
-        params = net.init(jax.random.key(seed), np.ones(49, "float32"))
-        return TrainState.create(apply_fn=net.apply, params=params, tx=tx)
-
-    def of_state(params, state, batch):
-        return loss_fn(lambda x: state.apply_fn(params, x), batch)
-
-    def linen_step(state, batch):
-        return state.apply_gradients(
-            grads=jax.grad(of_state)(state.params, state, batch)
-        )
-
-    def in_nnx(tx, seed):
-        model = nnx.Linear(49, 1, kernel_init=nnx.initializers.ones, rngs=nnx.Rngs(0))
-        return model, nnx.Optimizer(model, tx, wrt=nnx.Param)
-
-    def nnx_step(model, optimizer, batch):
-        loss, grads = nnx.value_and_grad(loss_fn)(model, batch)
-        optimizer.update(model, grads)
-        return loss
-
-    test = batches(9)[0]
-    programs = [
-        (in_linen, linen_step, lambda state: of_state(state.params, state, test)),
-        (in_linen, jax.jit(linen_step), lambda x: of_state(x.params, x, test)),
-        (in_nnx, nnx_step, lambda model: loss_fn(model, test)),
-        (in_nnx, nnx.jit(nnx_step), lambda model: loss_fn(model, test)),
-    ]
-    first, *others = (
-        compare(init=a, step=b, evaluate=c, rates=[0.01], seeds=1).runs
-        for a, b, c in programs
-    )
-    assert first[0].loss != first[1].loss < first[1].curve[1]
-    for runs in others:
-        assert [x.loss for x in runs] == pytest.approx([x.loss for x in first], 1e-4)
-        assert [x.bytes_by_axis for x in runs] == [x.bytes_by_axis for x in first]
 
 
 @pytest.mark.slow

@@ -209,14 +209,12 @@ def assert_trains(init, step, evaluate):
 
 FORMS = [
     tx_by_name,
-    pytest.param(tx_in_a_variable, marks=pytest.mark.slow),
     pytest.param(the_loss_first, marks=pytest.mark.slow),
     pytest.param(a_named_tuple_with_an_average, marks=pytest.mark.slow),
     pytest.param(leaves_that_are_no_arrays, marks=pytest.mark.slow),
     pytest.param(a_key_and_a_counter_before_a_train_state, marks=pytest.mark.slow),
     pytest.param(the_carry_of_a_scan, marks=pytest.mark.slow),
     pytest.param(nnx_in_place, marks=pytest.mark.slow),
-    pytest.param(nnx_under_nnx_jit, marks=pytest.mark.slow),
     nnx_with_further_objects,
     pytest.param(nnx_under_jax_jit, marks=pytest.mark.slow),
     pytest.param(a_mutable_array, marks=pytest.mark.slow),

@@ -20,6 +20,11 @@ pytestmark = pytest.mark.usefixtures("no_warnings")
 WITH_OWN_TESTS = "README.md", "docs/compare.md"
 
 
+def on_one_device(program):
+    """One device computes the same numbers sooner than eight fake ones."""
+    return program.replace("dj.Workers(8)", "dj.Workers(8, jax.devices()[:1])")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "page", [x for x in PAGES if programs(x) and x not in WITH_OWN_TESTS]
@@ -28,6 +33,8 @@ def test_programs_on_pages_run(page, standard_promotion, capsys):
     """In their order, as a reader would, and they print the numbers in comments."""
     names: dict = {}
     for program in programs(page):
+        if page == "docs/papers/detag.md":  # It trains seven times.
+            program = on_one_device(program)
         exec(compile(program, page, "exec"), names)
         printed = capsys.readouterr().out.splitlines()
         told = re.findall(r"^print\(.*\)  # (about )?([\d.]+|True)$", program, re.M)
@@ -42,8 +49,8 @@ def test_programs_on_pages_run(page, standard_promotion, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["docs/quickstart.md", "docs/training.md"])
-def test_programs_on_pages_run_in_the_tree_mode_of_nnx(page, standard_promotion):
+def test_programs_of_training_run_in_the_tree_mode_of_nnx(standard_promotion):
+    page = "docs/training.md"
     names: dict = {}
     with nnx.set_graph_mode(False), nnx.set_graph_updates(False):
         for program in programs(page):
@@ -77,9 +84,7 @@ def test_the_readme_counts_the_algorithms():
 @pytest.mark.slow
 def test_other_algorithms_learn_in_the_quickstart(capsys, standard_promotion):
     """With a period longer than the program, for example, nobody would exchange."""
-    program = marked("quickstart-nnx")
-    # One device computes the same numbers sooner than eight fake ones.
-    program = program.replace("dj.Workers(8)", "dj.Workers(8, jax.devices()[:1])")
+    program = on_one_device(marked("quickstart-nnx"))
     before, after = re.split(r"^tx = .*$", program, flags=re.M)
     settings, _, algorithms = marked("other-algorithms").rpartition("\n\n")
     names = {"dj": dj, "jax": jax, "optax": optax}

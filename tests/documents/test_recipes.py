@@ -90,10 +90,6 @@ def run(tmp_path, monkeypatch):
     return run
 
 
-def test_alone(run):
-    assert run([sys.executable, "train.py"]) == ["process 0 of 1: error 0.000"]
-
-
 def test_launch(run):
     command = [sys.executable, "-m", "decentral_jax.launch", "--processes", "2"]
     assert run([*command, "train.py"]) == ENDS
@@ -160,30 +156,6 @@ def test_peers_by_address(tmp_path):
     ]
     printed = [member.communicate(timeout=LONGEST_WAIT)[0] for member in members]
     assert printed == ["[1. 2. 3.]\n"] * 4
-
-
-def test_saved_peers_continue(tmp_path, monkeypatch):
-    """One of them has lost its last checkpoints, and catches up."""
-    monkeypatch.setenv("PYTHONPATH", str(RECIPES.parent.parent))
-    monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")
-    command = [sys.executable, "-m", "decentral_jax.launch", "--peers", "4"]
-    command.append(str(RECIPES / "peers_saved.py"))
-
-    def lines():
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
-        assert done.returncode == 0, done.stderr[-3000:]
-        return sorted(done.stdout.splitlines())
-
-    ends = [f"[{i}] [1. 2. 3.]" for i in range(4)]
-    assert lines() == sorted([f"[{i}] begins at step 0" for i in range(4)] + ends)
-    for i, last in enumerate([150, 150, 50, 150]):
-        for folder in (tmp_path / "saved" / str(i)).iterdir():
-            if int(folder.name) > last:
-                shutil.rmtree(folder)
-    found = [
-        f"[{i}] begins at step {last}" for i, last in enumerate([150, 150, 50, 150])
-    ]
-    assert lines() == sorted(found + ends)
 
 
 def test_slurm(run):

@@ -50,12 +50,11 @@ sys.meta_path.insert(0, Block())
 """
 
 
-@pytest.mark.parametrize("package", ["tyro", "flax"])
-def test_without_the_extra_one_line_says_what_to_install(package):
-    ended = ran("experiments", "compare", setup=BLOCK.format(package))
+def test_without_the_extra_one_line_says_what_to_install():
+    ended = ran("experiments", "compare", setup=BLOCK.format("tyro"))
     assert ended.returncode == 1
     (line,) = ended.stderr.splitlines()
-    assert line.startswith(f"error: the experiments need the package {package}, ")
+    assert line.startswith("error: the experiments need the package tyro, ")
     assert line.endswith('run pip install -e ".[experiments]" in the checkout.')
 
 

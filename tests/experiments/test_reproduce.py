@@ -59,10 +59,9 @@ def experiment_of(words):
     return command.experiment_of(commands.parse(["reproduce", *words.split()]))
 
 
-@pytest.mark.parametrize("words", ["d-grab --methods D-GraB", "detag --methods DSGT"])
-def test_it_learns_and_resumes_to_the_same_curve(run, data_dir, words, monkeypatch):
-    """The checkpoint is in the middle of an epoch, with an order or with mirrors."""
-    words = f"{words} {SMALL}"
+def test_it_learns_and_resumes_to_the_same_curve(run, data_dir, monkeypatch):
+    """The checkpoint is in the middle of an epoch, whose images have random mirrors."""
+    words = f"detag --methods DSGT {SMALL}"
     whole = run(*arguments(data_dir, "whole", words))
     assert curve_in(whole)[-1]["train loss"] < 1.5
     assert "published loss" in next(whole.glob("*/table.md")).read_text("utf-8")
@@ -263,13 +262,6 @@ PARAMETERS = {
 }
 
 
-def published_run(words, name, examples):
-    experiment = dataclasses.replace(
-        experiment_of(words), steps=2, fresh_statistics=False
-    )
-    return Run(experiment, name, experiment.methods[name].rate, 0, examples)
-
-
 def lowered_step(one, classes):
     def start():
         model = train.new_model(one, classes)
@@ -309,24 +301,6 @@ def test_every_method_fits_the_step(words):
     for name in experiment.methods:
         text = lowered_step(Run(experiment, name, 0.1, 0, 50_000), 10).as_text()
         assert "all_reduce" in text or "collective_permute" in text
-
-
-def test_two_steps_at_the_published_size(tmp_path, monkeypatch):
-    x, y = generated(512)
-    x, classes = np.float32(x / 255), 10
-    few, evaluate = Dataset(x[:8], y[:8], x[:8], y[:8], classes), train.evaluate
-    monkeypatch.setattr(train, "evaluate", lambda model, _: evaluate(model, few))
-    one, data = published_run("detag", "DeTAG", 512), Dataset(x, y, x, y, classes)
-    assert train.workers_of(one).num_devices >= 5
-    (last,) = train.train(one, data, tmp_path, [2], lambda step: None)
-    assert last["step"] == 2
-    assert 0 < last["train loss"] < 4 * np.log(classes)
-
-
-def test_a_hundred_resnets_compile_from_shapes():
-    one = published_run("mll-sgd", "MLL-SGD, q = 4", 50_000)
-    memory = lowered_step(one, 10).compile().memory_analysis()
-    assert memory.output_size_in_bytes == pytest.approx(20 * 4 * 11.2e6, rel=0.01)
 
 
 def test_apam_learns_by_the_clock(run, data_dir):

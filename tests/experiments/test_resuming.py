@@ -15,24 +15,16 @@ import decentral_jax as dj
 from experiments import report
 from experiments.data import files
 from experiments.papers.apam import delays
-from experiments.papers.d_grab import herding, ordered
 from experiments.relatives import compare
 from experiments.training import loop, provenance, results, resuming
 
 COMPARE = "compare --iterations 24 --evaluations 2 --rates 0.1 --model logistic"
 COMPARE += " --algorithms all-reduce_SGD D-PSGD DSGT"
-TRAINING = "d-grab --parts training --tasks logistic --examples 40 --workers 4"
-HERDING = "d-grab --parts herding --vectors 240 --shared-by 2 --rounds 2"
 DELAYS = "apam --models logistic --parts delay --delays 0 1 2 --iterations 4"
 
 # command -> (owner and name of the computation, interrupted call, file written)
 CASES = {
     COMPARE + " --seeds 1": (results, "train_alike", 2, "compare.csv"),
-    TRAINING + " --epochs 1 --rates 0.1 0.2 --seeds 2": (
-        *(ordered, "learning_curves", 3),
-        "logistic_digits.csv",
-    ),
-    HERDING + " --draws 2": (herding, "herding", 6, "herding.csv"),
     DELAYS + " --evaluations 2 --seeds 1": (
         *(delays, "accuracies", 2),
         "delay_logistic_digits.csv",

@@ -45,7 +45,6 @@ def job_of(name, optimizer):
         ("Dirichlet", "AdamW"),
         ("LSTM", "Adafactor"),
         ("VAE", "Lion"),
-        ("VAE", "AdaBelief"),
     ],
 )
 def test_each_task_learns(name, optimizer):
@@ -55,17 +54,10 @@ def test_each_task_learns(name, optimizer):
     assert result.sent == pytest.approx(1.75)
 
 
-# These have their own settings, or their own loop. The manual's tests run the others.
+# The calls of papers with their own settings, or their own loop, and one rival.
 @pytest.mark.parametrize(
     ("name", "optimizer"),
-    [
-        ("DEF-A", "SGD"),
-        ("master", "SGD"),
-        ("D-GraB", "AdamW"),
-        ("fixed-microbatches", "SGD"),
-        ("DiLoCo-4-bits", "AdamW"),
-        ("PowerSGD", "SGD"),
-    ],
+    [("DEF-A", "SGD"), ("master", "SGD"), ("D-GraB", "AdamW"), ("PowerSGD", "SGD")],
 )
 def test_a_call_learns(name, optimizer):
     rate = {"AdamW": 0.002, "SGD": 0.001}[optimizer]

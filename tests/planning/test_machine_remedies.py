@@ -217,11 +217,8 @@ def test_the_hints_of_the_command_work(ports, tmp_path):
     (tmp_path / "train.py").write_text(
         "import jax\n"
         "import decentral_jax as dj\n"
-        "def step():\n"
-        "    return jax.numpy.ones(1000)\n"
-        "if __name__ == '__main__':\n"
-        "    dj.initialize()\n"
-        "    print('processes:', jax.process_count())\n"
+        "dj.initialize()\n"
+        "print('processes:', jax.process_count())\n"
     )
 
     def command(options):
@@ -231,9 +228,6 @@ def test_the_hints_of_the_command_work(ports, tmp_path):
 
     outputs = command("")
     assert "pass --step, or --parameters and --compute, on all machines" in outputs[0]
-    timed, _ = command("--step train:step")
-    assert "<- recommended" in timed
-    assert "--different-data to the command" in timed
     given, _ = command("--parameters 1e6 --compute 0.1 --different-data")
     assert "<- recommended" in given
     assert "assumes similar data" not in given

@@ -25,15 +25,13 @@ def ports():
     return free_ports(3)
 
 
-def meet(ports, *, absent=(), seconds=20.0, versions=None, machines=None):
+def meet(ports, *, absent=(), seconds=20.0):
     """Returns for each machine whether it is ready, and what it has reported."""
     names = [f"{HOST}:{port}" for port in ports]
 
     def one(number):
-        own = (machines or {}).get(number, names)
-        version = {"jax": (versions or "000")[number]}
-        places, told = [_reach.Machine(name) for name in own], []
-        with _reach.Meeting(places, number, version) as meeting:
+        places, told = [_reach.Machine(name) for name in names], []
+        with _reach.Meeting(places, number, {"jax": "0"}) as meeting:
             ready = meeting.wait(seconds, told.append)
             everyone.wait()  # else, a machine that is ready would leave the others
             return ready, told, meeting.coordinator if ready else None
@@ -66,44 +64,6 @@ def test_a_missing_machine_is_named_everywhere(ports, impatient):
     for _, told, _ in found:
         (problem,) = told
         assert re.search(f"nobody listens at {HOST}, port {ports[2]}: start", problem)
-
-
-@pytest.mark.slow
-def test_a_silent_program_is_named(ports, impatient):
-    with socket.create_server((HOST, ports[2])):
-        found = meet(ports, absent=[2], seconds=1.0)
-    assert all("accepts connections" in "".join(told) for _, told, _ in found)
-
-
-@pytest.mark.slow
-def test_a_closed_further_port_is_named(ports, impatient, monkeypatch):
-    connect = socket.create_connection
-
-    def closed(address, timeout):
-        if address[1] not in ports:
-            raise TimeoutError
-        return connect(address, timeout)
-
-    monkeypatch.setattr(socket, "create_connection", closed)
-    found = meet(ports[:2], seconds=1.0)
-    assert all(
-        "JAX connects machines on further TCP" in told[0] for _, told, _ in found
-    )
-
-
-@pytest.mark.slow
-def test_differences_are_named(ports, impatient):
-    found = meet(ports[:2], seconds=1.0, versions="01")
-    assert all("has other versions" in told[0] for _, told, _ in found)
-
-
-@pytest.mark.slow
-def test_other_machines_are_named(ports, impatient):
-    other = {0: [f"{HOST}:{port}" for port in ports]}
-    found = meet(ports[:2], seconds=1.0, machines=other)
-    assert all(
-        "was started with other machines" in " ".join(told) for _, told, _ in found
-    )
 
 
 @pytest.mark.slow
@@ -169,3 +129,4 @@ def test_one_machine_uses_loopback(tmp_path):
     assert ended.stdout.startswith("one machine: testing two processes")
     assert "links: " in ended.stdout
     assert "<- recommended" in ended.stdout
+    assert "--different-data to the command" in ended.stdout

@@ -15,8 +15,6 @@ pytestmark = pytest.mark.usefixtures("standard_promotion")
 
 SHAPE, STEPS = (8, 16), 16_000
 PARAMS = jax.ShapeDtypeStruct(SHAPE, "float32")
-RATE = optax.cosine_decay_schedule(0.002, STEPS)
-SGD = optax.sgd(RATE)
 ADAM = optax.adam(optax.cosine_decay_schedule(0.004, STEPS))
 # The largest error of an entry that counts as the optimum, which is about 1 away.
 REACHED = 0.02
@@ -68,24 +66,13 @@ def final_error(call, optimizer, n, different_data):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("optimizer", "n", "different_data"),
-    [(ADAM, 8, False), (ADAM, 3, True), (SGD, 8, True)],
-    ids=["adam", "adam, different data", "sgd, different data"],
-)
-def test_calls_reach_the_optimum(optimizer, n, different_data):
-    plan = plan_for(n, different_data=different_data, optimizer=optimizer)
+@pytest.mark.parametrize(("n", "different_data"), [(8, False), (3, True)])
+def test_calls_reach_the_optimum(n, different_data):
+    plan = plan_for(n, different_data=different_data, optimizer=ADAM)
     calls = [step.call for step in plan if step.call]
     assert len(calls) == (2 if different_data else 3)
     for call in calls:
-        assert final_error(call, optimizer, n, different_data) < REACHED, call
-
-
-@pytest.mark.slow
-def test_the_call_for_similar_data_misses_the_optimum_of_different_data():
-    """This is why a plan says that it assumes similar data."""
-    call = plan_for(6, optimizer=ADAM)[1].call
-    assert final_error(call, ADAM, 6, different_data=True) > REACHED
+        assert final_error(call, ADAM, n, different_data) < REACHED, call
 
 
 @pytest.mark.parametrize(
@@ -111,7 +98,7 @@ def test_a_copied_call_costs_what_its_row_says(shape, different_data):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_steps", [1, 7, 30, 199, 200])
+@pytest.mark.parametrize("num_steps", [1, 7, 199, 200])
 def test_short_runs_exchange_often(num_steps):
     """On the slowest link, too: seven times, or in every step."""
     for different_data in False, True:

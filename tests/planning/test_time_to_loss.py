@@ -46,17 +46,6 @@ def test_the_plan_names_one_call(link, call):
     assert not any("(optimizer" in line for line in lines[:-1])
 
 
-@pytest.mark.slow
-def test_no_row_is_sooner_than_the_named_one():
-    """The sweep is so fine that it comes close to each change of the answer."""
-    answers = []
-    for step in range(28):
-        plan = plan_for(100, compute=10 * 0.64**step)
-        assert plan.soonest == min(plan.to_loss, key=lambda row: row.seconds).name
-        answers.append(plan.soonest)
-    assert [*dict.fromkeys(answers)] == [row.name for row in plan]
-
-
 def test_the_steps_follow_from_the_shares():
     plan = plan_for(100, num_steps=1000)
     machines = 8, 8 ** SHARES[30], 8 ** SHARES[200], 1

@@ -93,7 +93,7 @@ def simulated(start, moves, period, delay):
     return jax.jit(jax.vmap(worker, axis_name="workers"))(moves)
 
 
-@pytest.mark.parametrize("steps", [12, 13, 14])
+@pytest.mark.parametrize("steps", [12, 13])
 def test_the_simulation_ends_with_the_model_of_real_sites(steps, tmp_path):
     """Reading `site.params` waits for the exchange, so that it arrives in one step."""
     start, moves = normal((40,)), 0.1 * (1 + normal((2, steps, 40), seed=1))

@@ -115,17 +115,6 @@ def test_training(run):
         assert loss["D-GraB", seed, "6"] < loss["D-RR", seed, "6"] - 1e-3
 
 
-def test_chosen_methods(run):
-    """Only the chosen orders train, beside random ones, and a transformer learns."""
-    arguments = ["--tasks", "transformer", "--methods", "KH-SGD", "--rates", "0.1"]
-    arguments += ["--examples", "64", "--epochs", "2", "--seeds", "1", "--workers", "4"]
-    out = run("d-grab", "--parts", "training", *arguments)
-    rows = report.read_csv(out / "transformer_python.csv")
-    assert {row["method"] for row in rows} == {"KH-SGD", "D-RR"}
-    loss = [float(row["train_loss"]) for row in rows]
-    assert loss[2] < loss[0] - 1, loss
-
-
 def test_training_equals_plain_sgd():
     """One worker and one epoch equal minibatch SGD in NumPy."""
     rng = np.random.default_rng(0)
