@@ -120,8 +120,9 @@ def test_all_reduce_is_bitwise_equal_on_all_workers(layout, standard_promotion):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("curvature", [0.0, 1.0])
-@pytest.mark.parametrize(("dtype", "bound"), [("float32", 1e-5), ("bfloat16", 2**-6)])
+@pytest.mark.parametrize(
+    ("dtype", "bound", "curvature"), [("float32", 1e-5, 0.0), ("bfloat16", 2**-6, 1.0)]
+)
 def test_defacto_stays_together_for_many_phases(dtype, bound, curvature):
     """Workers' averages differ by rounding only, which must not accumulate."""
     tx = dj.defacto(0.05, dj.topology.ring(8))

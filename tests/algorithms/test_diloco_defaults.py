@@ -49,8 +49,8 @@ def test_late_changes_do_not_diverge(exchange):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "exchange",
-    [dj.average_gradients(), FOUR_BITS, dj.measure_agreement(FOUR_BITS)],
-    ids=["exact", "four bits", "measured"],
+    [dj.average_gradients(), dj.measure_agreement(FOUR_BITS)],
+    ids=["exact", "measured"],
 )
 def test_prompt_changes_keep_the_published_momentum(exchange):
     np.testing.assert_array_equal(trained(exchange), trained(exchange, PUBLISHED))

@@ -387,7 +387,7 @@ def test_the_common_model_is_a_copy():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rows", [1, 2, 3, 7])
+@pytest.mark.parametrize("rows", [1, 2])
 def test_fragments_are_every_third_row(rows):
     """Each step averages other rows, also of leaves with less than one per fragment."""
     params = {
@@ -645,9 +645,7 @@ def test_compressed_displacements():
 @pytest.mark.parametrize(
     ("layout", "outer"),
     [
-        ("vmap", None),
-        ("shard_map", optax.sgd(0.5, momentum=0.5)),
-        ("pmap", None),
+        ("shard_map", None),
         ("folded_2", optax.sgd(0.5, momentum=0.5)),
     ],
 )

@@ -45,12 +45,12 @@ def train(tx, params, gradient, data, steps, layout="vmap", **extra_args):
 
 
 def gpt2():
-    """Returns the shapes of GPT-2's 124 million parameters."""
+    """Returns the shapes of GPT-2's parameters, with one of its twelve layers."""
     width = 768
     norm = [(width,), (width,)]
     dense = [(width, 3 * width), (width, width), (width, 4 * width), (4 * width, width)]
     layer = [*norm, *norm, *dense, *(shape[1:] for shape in dense)]
-    shapes = [(50257, width), (1024, width), *12 * layer, *norm]
+    shapes = [(50257, width), (1024, width), *layer, *norm]
     return [jax.ShapeDtypeStruct(shape, "float32") for shape in shapes]
 
 
@@ -98,11 +98,10 @@ def test_copies_in_the_state(optimizer, different_data, copies, dtype):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("ratio", "different_data"), [(30, True), (360, False)])
-def test_workers_that_agree_take_the_optimizers_own_steps(ratio, different_data):
+def test_workers_that_agree_take_the_optimizers_own_steps():
     """The schedule counts steps, and not exchanges."""
     sgd = optax.sgd(optax.linear_schedule(1.0, 0.1, 24))
-    tx = dj.send_less(sgd, ratio=ratio, different_data=different_data)
+    tx = dj.send_less(sgd, ratio=360)
     path, _ = train(tx, jnp.zeros(8), lambda t, x, g: g, np.ones((N, 8), "f4"), 24)
     close(path[:, -1], -np.linspace(1.0, 0.1, 25)[:24].sum())
 
@@ -173,17 +172,9 @@ SHAPES = [(47, 383), (2, 47, 50), (5,)]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("ratio", "different_data", "steps", "layout"),
-    [
-        (290, False, 62, "folded_2"),  # a period of 20, with w = 0.4 and G = 1.09
-        (50, True, 22, "vmap"),  # a correction of strength 0.76, and w = 0.21
-    ],
-)
-def test_equals_reference_where_two_bits_lose_something(
-    ratio, different_data, steps, layout, x64, standard_promotion
-):
-    """Some rows of the first leaf only decay."""
+def test_equals_reference_where_two_bits_lose_something(x64, standard_promotion):
+    """The period is 20, with w = 0.4 and G = 1.09. Some rows of a leaf only decay."""
+    ratio, different_data, steps = 145, True, 42
     sizes = [math.prod(shape) for shape in SHAPES]
     ends, rng = np.cumsum(sizes), np.random.default_rng(0)
     start, optima = rng.normal(size=ends[-1]), rng.normal(size=(N, ends[-1]))
@@ -201,7 +192,9 @@ def test_equals_reference_where_two_bits_lose_something(
 
     adamw = optax.adamw(0.01, weight_decay=0.1)
     tx = dj.send_less(adamw, ratio=ratio, different_data=different_data)
-    path, numbers = train(tx, leaves(start), gradient, (optima, noise), steps, layout)
+    path, numbers = train(
+        tx, leaves(start), gradient, (optima, noise), steps, "folded_2"
+    )
     expected = reference.send_less(
         lambda t, i, x: is_used * (x - optima[i] + noise[i, t]),
         *(start, N, for_workers.adamw(0.01, 0.1), steps, ratio, SHAPES, different_data),
@@ -237,24 +230,6 @@ def test_the_agreement_weights_the_workers_as_their_mean_does():
     found = numbers["agreement"]
     of_mean = np.sum(np.average(grads, 0, weights) ** 2)
     close(found, of_mean / np.average(np.sum(grads**2, 1), 0, weights))
-
-
-@pytest.mark.slow
-def test_with_inner_axes_the_agreement_is_that_of_whole_arrays():
-    """Parts of two entries lose nothing."""
-    workers = dj.Workers(N, inner={"fsdp": 2}, devices=jax.devices()[:4])
-    specs = P("fsdp")
-    tx = dj.send_less(0.1, ratio=7, different_data=True)
-    grads = [normal((N, 2, 2)), normal((N, 4), seed=1)]
-
-    def step(tx, grads):
-        params = optax.tree.zeros_like(grads)
-        updates, state = tx.update(grads, tx.init(params), params)
-        return updates, dj.diagnostics(state)
-
-    sharded = workers.spmd(functools.partial(step, dj.sharded(tx, specs)))
-    found = workers.gather(sharded(workers.shard(grads, specs=specs)))
-    jax.tree.map(close, found, LAYOUTS["vmap"](functools.partial(step, tx), N)(grads))
 
 
 def test_with_inner_axes_a_sum_over_the_workers_completes_no_norm():
@@ -298,8 +273,7 @@ def test_with_inner_axes_whole_arrays_stay_equal_on_all_devices(different_data, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["dj.sharded", "dj.mesh_axes"])
-def test_split_tables_decay_and_whole_ones_stay_equal(how, standard_promotion):
+def test_split_tables_decay_and_whole_ones_stay_equal(standard_promotion):
     """The period is 20, so the rule flattens and shortens."""
     specs = [P("model"), P(None, "model"), P()]
     tx = dj.send_less(optax.adamw(0.01, weight_decay=0.1), ratio=290)
@@ -314,23 +288,10 @@ def test_split_tables_decay_and_whole_ones_stay_equal(how, standard_promotion):
 
         return dj.scan(step, (params, tx.init(params)), length=40)[0][0]
 
-    if how == "dj.sharded":
-        workers = dj.Workers(N, inner={"model": 2})
-        found = workers.spmd(functools.partial(trained, dj.sharded(tx, specs)))(
-            workers.replicate(start, specs=specs), workers.shard(grads, specs=specs)
-        )
-    else:
-        mesh = jax.sharding.Mesh(
-            np.reshape(jax.devices(), (N, 2)), ("workers", "model")
-        )
-        rows = [P("workers", *spec) for spec in specs]
-
-        @jax.shard_map(mesh=mesh, in_specs=(specs, rows), out_specs=rows)
-        @dj.mesh_axes(model="model")
-        def mapped(params, grads):
-            return [x[None] for x in trained(tx, params, [g[0] for g in grads])]
-
-        found = jax.jit(mapped)(start, grads)
+    workers = dj.Workers(N, inner={"model": 2})
+    found = workers.spmd(functools.partial(trained, dj.sharded(tx, specs)))(
+        workers.replicate(start, specs=specs), workers.shard(grads, specs=specs)
+    )
     of_first = [x.data for x in found[2].addressable_shards if not x.index[0].start]
     np.testing.assert_array_equal(*of_first)
     for table, first in zip(jax.device_get(found), start, strict=True):

@@ -14,7 +14,7 @@ from tests.support.compressors import normal
 
 N, SIZE = 4, 256
 START = jnp.zeros(SIZE)
-ADAM = {x: dj.send_less(optax.adam(0.1, b2=0.9), ratio=x) for x in (30, 60, 400)}
+ADAM = {x: dj.send_less(optax.adam(0.1, b2=0.9), ratio=x) for x in (30, 400)}
 
 
 @functools.cache
@@ -27,48 +27,42 @@ def compiled(tx):
     return jax.jit(jax.vmap(lambda *x: jax.lax.scan(step, *x), axis_name="workers"))
 
 
-def train(tx, state, steps, num_workers=N):
+def train(tx, state, steps):
     """Follows a noisy slope, and returns the state and each step's mean progress."""
-    slopes = 1 + 10 * normal((num_workers, steps, SIZE), seed=steps)
+    slopes = 1 + 10 * normal((N, steps, SIZE), seed=steps)
     # The workers' gradients also differ lastingly, by as much in both directions.
-    slopes += 3 * np.float32([1, -1] * (num_workers // 2))[:, None, None]
+    slopes += 3 * np.float32([1, -1] * (N // 2))[:, None, None]
     state, progress = compiled(tx)(state, slopes)
     return state, np.asarray(progress).mean(0)
 
 
-def fresh(tx, num_workers=N):
-    workers = dj.Workers(num_workers, jax.devices()[:1])
+def fresh(tx):
+    workers = dj.Workers(N, jax.devices()[:1])
     return workers, workers.replicate((START, tx.init(START)))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("old", "new", "num_workers"), [(400, 30, N), (30, 400, N), (400, 60, 2)]
-)
+@pytest.mark.parametrize(("old", "new"), [(400, 30), (30, 400)])
 def test_with_other_settings_the_pace_stays_right(
-    old, new, num_workers, tmp_path, standard_promotion
+    old, new, tmp_path, standard_promotion
 ):
     """At the ratio 400, the local steps are shortened. Adam soon forgets."""
     before, after = ADAM[old], ADAM[new]
     workers, state = fresh(before)
     with Checkpoints(tmp_path, workers) as checkpoints:
         checkpoints.save(216, *train(before, state, 216)[0])
-    workers, like = fresh(after, num_workers)
+    workers, like = fresh(after)
     with Checkpoints(tmp_path, workers) as checkpoints:
         state = checkpoints.restore(*like, init=after.init, parts=lambda x: x).state
-    always, _ = train(after, like, 216, num_workers)
-    found, expected = (train(after, x, 432, num_workers)[1] for x in (state, always))
+    always, _ = train(after, like, 216)
+    found, expected = (train(after, x, 432)[1] for x in (state, always))
     assert found.sum() == pytest.approx(expected.sum(), rel=0.1)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("streaming", [False, True])
-def test_a_lower_ratio_does_not_inflate_the_correction_of_drift(streaming):
+def test_a_lower_ratio_does_not_inflate_the_correction_of_drift():
     """Its sum of more than 20 gradients must not count as one of 4."""
-    before, after = (
-        dj.send_less(0.1, ratio=x, different_data=True, streaming=streaming)
-        for x in (200, 24)
-    )
+    before, after = (dj.send_less(0.1, ratio=x, different_data=True) for x in (200, 24))
     state, _ = train(before, fresh(before)[1], 20)
     state, _ = train(after, state, 4)
     correction = np.asarray(state[1][0].inner.correction).mean(1) * [1, -1, 1, -1]

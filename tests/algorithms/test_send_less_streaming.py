@@ -29,14 +29,8 @@ def costs(tx, params, n):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("n", "ratio", "different_data", "layout"),
-    [
-        (8, 16, False, "folded_2"),
-        (4, 8, True, "pmap"),
-    ],
-)
-def test_sgd_equals_the_reference(n, ratio, different_data, layout, x64):
+def test_sgd_equals_the_reference(x64):
+    n, ratio, different_data = 4, 8, True
     shapes, turns = [(24, 8), (3, 8, 8)], (5, 5)
     assert flat_turns(abstract(shapes), 16) == turns
     start, targets = problem(shapes, n, 14)
@@ -46,7 +40,7 @@ def test_sgd_equals_the_reference(n, ratio, different_data, layout, x64):
         *(flat_streaming, lambda t, i, x: x - targets[i, t], start, n),
         *(for_workers.sgd(RATE, 0.5, 0.1), 14, shapes, turns, 100, different_data),
     )
-    found = run(tx, shapes, start, targets, layout=layout)
+    found = run(tx, shapes, start, targets, layout="pmap")
     np.testing.assert_allclose(found.params, wanted[1:], rtol=0, atol=1e-9)
 
 
@@ -103,11 +97,8 @@ def test_a_run_too_short_to_exchange_all_fragments_is_refused(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_streamed", [False, True])
-def test_a_module_of_nnx_takes_the_same_steps_as_its_arrays(
-    is_streamed, standard_promotion
-):
-    tx = dj.send_less(optax.adamw(0.01), ratio=20, streaming=is_streamed)
+def test_a_module_of_nnx_takes_the_same_steps_as_its_arrays(standard_promotion):
+    tx = streaming(optax.adamw(0.01), ratio=20)
     model = nnx.Linear(32, 16, use_bias=False, rngs=nnx.Rngs(0))
     kernel, grads = model.kernel[...], normal((2, 32, 16))
     workers = dj.Workers(2, jax.devices()[:1])

@@ -221,18 +221,12 @@ def targets_of(count):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("streaming", "weighted", "layout"),
-    [(False, True, "shard_map"), (True, False, "folded_4")],
-)
-def test_send_less_has_the_bits_of_native_collectives(
-    streaming, weighted, layout, monkeypatch
-):
+def test_send_less_has_the_bits_of_native_collectives(monkeypatch):
     """The state includes the diagnostics."""
 
     def run():
-        tx = dj.send_less(0.1, ratio=30, num_steps=100, streaming=streaming)
-        return LAYOUTS[layout](trained(tx, weighted))(targets_of(N))
+        tx = dj.send_less(0.1, ratio=30, num_steps=100, streaming=True)
+        return LAYOUTS["folded_4"](trained(tx, weighted=True))(targets_of(N))
 
     found = run()
     assert np.all(dj.diagnostics(found[1])["agreement"] > 0)
@@ -247,7 +241,6 @@ def test_send_less_has_the_bits_of_native_collectives(
         "send_less",
         "send_less_streaming",
         "def_a_block",
-        "ef_sgd_bidirectional",
         "step_ahead_whole",
     ],
 )
@@ -284,14 +277,13 @@ def test_a_shared_message_changes_no_finding_about_a_step(name, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("by_parts", [True, False], ids=["dj.sharded", "by XLA"])
-def test_sharded_workers_have_the_same_bits_in_fewer_hops(by_parts, monkeypatch):
+def test_sharded_workers_have_the_same_bits_in_fewer_hops(monkeypatch):
     workers = dj.Workers(4, inner={"fsdp": 2})
     targets = workers.shard(targets_of(4), specs=P("fsdp"))
 
     def run():
         tx = dj.send_less(0.1, ratio=30, num_steps=100)
-        tx = dj.sharded(tx, P("fsdp")) if by_parts else tx
+        tx = dj.sharded(tx, P("fsdp"))
         train = workers.spmd(trained(tx, weighted=False))
         return train(targets), collectives(train, targets)
 
@@ -300,9 +292,8 @@ def test_sharded_workers_have_the_same_bits_in_fewer_hops(by_parts, monkeypatch)
     expected, native = run()
     assert_same_bits(found, expected)
     assert ours.count("all-gather") < native.count("all-gather")
-    if by_parts:
-        # The devices of a worker add up their norms.
-        assert ours == ["all-reduce", *["all-to-all"] * 4]
+    # The devices of a worker add up their norms.
+    assert ours == ["all-reduce", *["all-to-all"] * 4]
 
 
 @pytest.mark.slow

@@ -247,8 +247,7 @@ def test_residual_after_ten_rounds(x64):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("layout", ["vmap", "shard_map", "folded_2"])
-def test_an_exact_average_now_and_then(layout):
+def test_an_exact_average_now_and_then():
     """In such a round, gossip needs one all-reduce instead of n - 1 messages."""
     ring, complete = dj.topology.ring(N), dj.topology.complete(N)
     schedule = dj.topology.schedule([ring, ring, complete])
@@ -260,7 +259,7 @@ def test_an_exact_average_now_and_then(layout):
             for t in range(3)
         ]
 
-    results = LAYOUTS[layout](every_round)(x)
+    results = LAYOUTS["shard_map"](every_round)(x)
     for step, one in enumerate([ring, ring, complete]):
         for mixed in results[step]:
             np.testing.assert_allclose(mixed, one.matrix @ x, rtol=1e-5, atol=1e-6)

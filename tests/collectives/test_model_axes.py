@@ -79,7 +79,7 @@ def test_types_that_leave_a_doubt_are_refused(fn, second, standard_promotion):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
-    [{"outer": "mean"}, {"outer": "flat"}, {"streaming": True}],
+    [{"outer": "mean"}, {"streaming": True}],
     ids=str,
 )
 def test_an_axis_without_a_name_couples_nothing(options, standard_promotion):

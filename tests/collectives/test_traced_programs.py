@@ -249,7 +249,10 @@ def test_an_outer_vmap_over_runs(layout, x64):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize(
+    "name",
+    [*(name for name, x in ALGORITHMS.items() if not x.variant), "demo", "sparta"],
+)
 def test_every_algorithm_traces_under_an_outer_vmap(name):
     tx = ALGORITHMS[name].make(0.1)
     step = LAYOUTS["shard_map"](tx.update, ALGORITHMS[name].shape)

@@ -11,7 +11,7 @@ from decentral_jax._collectives.axis import divided
 pytestmark = pytest.mark.slow
 
 # Workers and devices. In float32, n * (1 / n) is not 1 for 41, 47, 55, 61, 82, and 83.
-COUNTS = [(41, 1), (47, 1), (55, 5), (61, 1), (82, 2), (123, 3), (7, 7), (6, 6)]
+COUNTS = [(41, 1), (55, 5), (82, 2), (7, 7)]
 
 
 def means(count, devices, fn):

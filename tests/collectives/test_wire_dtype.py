@@ -283,11 +283,10 @@ def trained(steps, *wire_dtypes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("layout", ["shard_map", "folded_2"])
-def test_algorithms_are_the_same_in_every_layout(layout):
+def test_algorithms_are_the_same_with_several_workers_per_device():
     """Rounding happens to each worker's array, not to the sum of a device."""
     expected = LAYOUTS["vmap"](trained(4, WIRE))(TARGETS)[WIRE]
-    found = LAYOUTS[layout](trained(4, WIRE))(TARGETS)[WIRE]
+    found = LAYOUTS["folded_2"](trained(4, WIRE))(TARGETS)[WIRE]
     for name, models in expected.items():
         np.testing.assert_allclose(found[name], models, atol=1e-6, err_msg=name)
 

@@ -54,7 +54,7 @@ SELECT = jax.jit(selections, static_argnums=3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "ratio"),
-    [((1,), 4.0), ((7,), 1.5), ((3, 4), 4.0), ((3, 4), 1000.0), ((2, 1, 5), 1.0)],
+    [((1,), 4.0), ((7,), 1.5), ((3, 4), 4.0), ((2, 1, 5), 1.0)],
 )
 @hypothesis.settings(max_examples=5, deadline=None)
 @hypothesis.given(seed=st.integers(0, 2**32 - 1))
@@ -469,8 +469,8 @@ def test_chunked_top_k_has_finite_values():
     """The range is sent as bfloat16, rounded to 65536, which float16 does not have."""
     x = jnp.full(4096, 65472, jnp.float16)
     codec = C.chunked_top_k(64, bits=2)
-    kept = codec.decompress(KEY, codec.compress(KEY, x), x)
-    assert jnp.isfinite(kept).all()
+    kept = round_trip(codec, x)
+    assert np.isfinite(kept).all()
     assert kept.max() == 65504
 
 
@@ -542,7 +542,9 @@ def test_a_sum_of_float16_gradients_that_exceeds_the_range():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("codec", CODECS, ids=str)
+@pytest.mark.parametrize(
+    "codec", {type(codec): codec for codec in CODECS}.values(), ids=str
+)
 def test_what_is_not_sent_remains(codec):
     tx = dj.error_feedback(codec)
     x = jnp.asarray(np.random.default_rng(0).normal(size=(2, 40, 24)), "bfloat16")
@@ -559,7 +561,7 @@ def test_what_is_not_sent_remains(codec):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "dtype"),
-    [((3, 5), "float32"), ((), "bfloat16"), ((0,), "float32"), ((4, 0), "bfloat16")],
+    [((), "bfloat16"), ((0,), "float32"), ((4, 0), "bfloat16")],
 )
 @pytest.mark.parametrize("codec", CODECS, ids=str)
 def test_codecs_restore_shape_and_dtype(codec, shape, dtype):

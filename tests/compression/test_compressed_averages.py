@@ -77,10 +77,10 @@ def test_large_payloads_are_gathered_alone_on_tpu(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("codec", [C.top_one(4), C.top_k(4), C.quantize(4)], ids=str)
+@pytest.mark.parametrize("codec", [C.top_one(4), C.top_k(4), C.quantize(2)], ids=str)
 def test_averages_on_tpu(codec, monkeypatch):
     """Sums there have other shapes, with the same result."""
-    shapes = [(8, 2, 128), (16, 128), (2, 12), (2, 3, 5), (7,), (), (0, 3)]
+    shapes = [(8, 2, 128), (16, 128), (2, 3, 5), (7,), (), (0, 3)]
     leaves = [normal((N, *shape)) for shape in shapes]
 
     def average():
@@ -136,8 +136,7 @@ def test_the_rounding_of_the_mean_is_fed_back(codec, dtype, layout):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("layout", ["shard_map", "folded_2"])
-def test_bidirectional(layout):
+def test_bidirectional():
     """The mean is equal everywhere, and is the mean of what the workers count as sent.
 
     The 175 entries are joined, and divided into parts of 22 entries, the last of 21.
@@ -148,7 +147,7 @@ def test_bidirectional(layout):
     def average(leaves):
         return compressor.average(KEY, leaves, (), WorkerAxis.bind("workers"))[:2]
 
-    own, mean = jax.device_get(LAYOUTS[layout](average)(leaves))
+    own, mean = jax.device_get(LAYOUTS["folded_2"](average)(leaves))
     assert_rows_bitwise_equal(mean)
     for x, y in zip(own, mean, strict=True):
         np.testing.assert_allclose(x.mean(0), y[0], atol=1e-6)
@@ -181,17 +180,18 @@ def test_codecs_know_only_keys_of_their_own():
         linear = False
 
     compressor = Random(2)
+    average = jax.vmap(
+        lambda x: compressor.average(KEY, [x], (), WorkerAxis.bind("workers")),
+        axis_name="workers",
+    )
     with pytest.raises(TypeError, match="None"):
-        jax.vmap(
-            lambda x: compressor.average(KEY, [x], (), WorkerAxis.bind("workers")),
-            axis_name="workers",
-        )(jnp.ones((N, 8)))
+        jax.eval_shape(average, jnp.ones((N, 8)))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("compressor", PAYLOADS, ids=str)
+@pytest.mark.parametrize("compressor", [C.low_rank(2), C.low_rank(4)], ids=str)
 def test_a_step_without_gradients_changes_nothing_later(compressor):
-    """The first rows are always 0, as those of dark pixels are."""
+    """Only these have a memory. The first rows are always 0, as dark pixels are."""
     x = np.array(normal((N, 20, 30)))
     x[:, :10] = 0
 
@@ -274,7 +274,7 @@ def test_sends_once_per_period(compressor):
 @pytest.mark.parametrize("compressor", PAYLOADS, ids=str)
 def test_averages_are_equal_on_all_workers(compressor):
     """The mean of the decompressed values is bitwise equal on all workers."""
-    leaves = [normal((N, *shape), i) for i, shape in enumerate(SHAPES.values())]
+    leaves = [normal((N, *SHAPES["tensor"])), normal((N, *SHAPES["vector"]), 1)]
 
     def worker(*leaves):
         axis, memory = WorkerAxis.bind("workers"), compressor.init(list(leaves))

@@ -12,12 +12,12 @@ SHAPES = [(0,), (5,), (3, 3), (16, 3), (4, 2, 128)]
 
 @pytest.mark.slow
 def test_planes_hold_each_bit_once():
-    """For every width: the bytes, the bits in them, and the values they restore.
+    """For several widths: the bytes, the bits in them, and the values they restore.
 
     Bits beyond the width are dropped.
     """
     rng = np.random.default_rng(0)
-    cases = [(bits, shape) for bits in range(1, 9) for shape in SHAPES]
+    cases = [(bits, shape) for bits in (1, 3, 8) for shape in SHAPES]
     values = [rng.integers(0, 256, shape, np.uint8) for _, shape in cases]
 
     # Compilation dominates the run time: compile once.

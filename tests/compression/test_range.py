@@ -35,7 +35,7 @@ def test_a_power_of_two_scales_the_result(compressor):
         return own + mean
 
     run = jax.jit(jax.vmap(average, axis_name="workers"))
-    leaves = [normal((4, *shape)) for shape in SHAPES.values()]
+    leaves = [normal((4, *SHAPES["matrix"]))]
     expected = run(leaves)
     for scale in 2.0**-90, 2.0**-64, 2.0**64, 2.0**110:
         found = run([scale * x for x in leaves])

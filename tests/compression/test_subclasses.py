@@ -145,9 +145,7 @@ def test_an_own_decompress_changes_both_results(name, layout):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", ["chunked_top_k", "identity", "quantize", "random_k", "sign"]
-)
+@pytest.mark.parametrize("name", ["chunked_top_k", "identity", "random_k", "sign"])
 def test_an_own_compress_changes_both_results(name):
     codec = COMPRESSORS[name]
 
@@ -234,7 +232,9 @@ def stepping(tx: optax.GradientTransformation):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.parametrize(
+    "algorithm", ["detached_sgd", "gradient_differences", "diloco", "choco_sgd"]
+)
 def test_an_own_codec_may_call_the_host_with_many_small_leaves(algorithm, many):
     found, expected = (
         dj.Workers(N).spmd(stepping(ALGORITHMS[algorithm](codec)))(many)

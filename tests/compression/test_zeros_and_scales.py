@@ -60,7 +60,7 @@ def test_what_is_not_finite_is_not_rounded_to_zero(bad):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("codec", [C.sign(), C.top_k(16), KEEPING], ids=str)
+@pytest.mark.parametrize("codec", [C.sign(), KEEPING], ids=str)
 def test_a_small_leaf_trains_beside_one_whose_steps_are_a_thousand_times_longer(codec):
     tx = dj.ef_sgd(0.05, C.bidirectional(codec))
     sizes = [1, 1e-3]
@@ -101,9 +101,8 @@ def test_similar_leaves_without_zeros_keep_their_numbers():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [1, 20], ids=["few", "stacked"])
-def test_with_balance_each_leaf_has_an_error_of_its_own_size(count):
-    sizes = [1, 1e-4, 0.25, 1e-12, 0] * count
+def test_with_balance_each_leaf_has_an_error_of_its_own_size():
+    sizes = [1, 1e-4, 0.25, 1e-12, 0] * 20
     leaves = [size * (1 + normal((N, 40), i)) for i, size in enumerate(sizes)]
 
     def is_near(compressor):

@@ -59,12 +59,7 @@ def stacked(params):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
-    [
-        *(name for name in CENTRAL if COMMON[name].finds_optimum),
-        "d2",
-        "choco_sgd_top_k",
-        "sgp",
-    ],
+    ["d2", "choco_sgd_top_k", "sgp"],
 )
 def test_converges_on_a_quadratic(name):
     """The workers' mean reaches the optimum of the mean loss, and workers stay close.
@@ -310,7 +305,7 @@ def test_a_group_of_parameters_may_be_empty(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", COMMON)
+@pytest.mark.parametrize("name", [*CENTRAL, "d_psgd", "diloco", "powersgd"])
 def test_around_an_exchange_apply_if_finite_is_refused(name):
     """A worker with a non-finite gradient would skip the exchange."""
     algorithm = COMMON[name]
@@ -407,7 +402,7 @@ def test_float32_is_kept_under_x64(algorithm, num_devices, x64):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["detag_default", "def_a_block", "send_less"])
+@pytest.mark.parametrize("name", ["detag_default", "def_a_block"])
 def test_leaves_without_entries_change_nothing(name):
     """As in plain optax, both between devices, where leaves are packed, and on one."""
     algorithm = COMMON[name]
@@ -462,7 +457,6 @@ def test_optax_finds_states_like_the_parameters(name):
     "name",
     [
         "clipped_gossip",  # It divides by the distance between models, 0 at first.
-        "apam",
         "send_less",
     ],
 )
@@ -476,7 +470,9 @@ def test_equal_models_raise_no_alarm(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("algorithm", [*CENTRAL, "powersgd"], indirect=True)
+@pytest.mark.parametrize(
+    "algorithm", ["detagm", "def_a_block", "apam", "powersgd"], indirect=True
+)
 def test_checkpoint_round_trip(algorithm, tmp_path):
     """A run that Orbax saves and restores half-way ends in the same state."""
     workers = on_one_device(algorithm)

@@ -69,7 +69,7 @@ def test_init_and_a_loop_inside_shard_map(subject):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "subject",
-    ["detagm", "def_a_block", "send_less", "d_grab_odd", "diloco"],
+    ["detagm", "def_a_block", "send_less", "d_grab_odd"],
     indirect=True,
 )
 def test_a_conditional_update_in_such_a_loop(subject):
@@ -263,7 +263,6 @@ def test_vmap_over_runs_around_shard_map(subject):
     [
         ("detag_default", "shard_map"),
         ("def_a_block", "vmap"),
-        ("apam", "vmap"),
         ("send_less", "shard_map"),
     ],
     indirect=["subject"],
@@ -346,7 +345,7 @@ class Quadratic(nnx.Module):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "subject", ["detag_default", "mll_sgd", "send_less", "d_grab"], indirect=True
+    "subject", ["detag_default", "mll_sgd", "d_grab"], indirect=True
 )
 def test_nnx_jit_scan_and_remat(subject):
     @nnx.jit

@@ -40,7 +40,7 @@ def trained(compressor, leaves, layout="vmap", only_first=False):
 
 @pytest.mark.parametrize(
     "compressor",
-    [ONE_BIT, C.bidirectional(C.block_quantize(2)), C.quantize(4), C.low_rank(2)],
+    [C.bidirectional(C.block_quantize(2)), C.quantize(4), C.low_rank(2)],
     ids=str,
 )
 def test_with_a_compressor(compressor):

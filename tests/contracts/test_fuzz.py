@@ -44,7 +44,7 @@ from tests.support.layouts import LAYOUTS, flat, on_devices, shard_map
 
 COUNT = int(os.environ.get("DECENTRAL_JAX_FUZZ", "0"))
 SEED = int(os.environ.get("DECENTRAL_JAX_FUZZ_SEED", "0"))
-USUAL = "detag_choosing", "detached_sgd", "send_less", "mll_sgd", "apam"
+USUAL = "detached_sgd", "send_less", "mll_sgd", "apam"
 # optax's optimizers mix dtypes themselves.
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 

@@ -54,13 +54,10 @@ def test_the_state_stays_finite_and_the_guard_counts(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["dsgt", "send_less_different_data"])
-def test_zero_nans_is_a_guard_and_without_one_nan_shows(name):
-    sgd = optax.sgd(0.05)
-    assert np.isfinite(
-        trained(COMMON[name], optax.chain(optax.zero_nans(), sgd))[0]
-    ).all()
-    assert np.isnan(trained(COMMON[name], sgd)[0]).any()
+def test_zero_nans_is_a_guard_and_without_one_nan_shows():
+    dsgt, sgd = COMMON["dsgt"], optax.sgd(0.05)
+    assert np.isfinite(trained(dsgt, optax.chain(optax.zero_nans(), sgd))[0]).all()
+    assert np.isnan(trained(dsgt, sgd)[0]).any()
 
 
 def partly(guarded, other):

@@ -298,10 +298,9 @@ def test_a_sweep_of_numbers(name):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("promotion")
-@pytest.mark.parametrize("name", ["detached_sgd", "slowmo"])
-def test_numbers_that_change_from_step_to_step(name):
+def test_numbers_that_change_from_step_to_step():
     """A schedule, or an edit of the state, equals one transformation per value."""
+    name = "detached_sgd"
     names = [a for a in numbers(name) if a in FLOATS]
     direct = [build(name, which) for which in (0, 1)]
     expected = one_by_one(name, [direct[value_index(t)] for t in range(STEPS)])

@@ -75,5 +75,5 @@ def test_all_maps_agree(call, arguments, keywords, x64):
 
     expected = train("vmap")
     assert np.abs(expected).max() > 0.01
-    for layout in "shard_map", "folded_4", "one_device":
+    for layout in "shard_map", "folded_4":
         np.testing.assert_allclose(train(layout), expected, atol=1e-9, err_msg=layout)

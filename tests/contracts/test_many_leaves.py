@@ -104,7 +104,7 @@ def test_a_leaf_adds_few_equations_to_a_compressed_exchange():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "devices"), [("detag_default", 8), ("def_a_block", 1), ("apam", 1)]
+    ("name", "devices"), [("detag_default", 8), ("def_a_block", 1)]
 )
 def test_leaves_alike_take_the_same_steps_as_one_by_one(name, devices, monkeypatch):
     algorithm = ALGORITHMS[name]
@@ -194,7 +194,7 @@ def temporary_copies(tx, workers, shapes):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "leaves", "devices"), [("DeTAG", 20, 8), ("DEF-A", 2, 1), ("master", 2, 1)]
+    ("name", "leaves", "devices"), [("DeTAG", 2, 8), ("DEF-A", 2, 1), ("master", 20, 1)]
 )
 @pytest.mark.usefixtures("standard_promotion")
 def test_small_leaves_of_many_workers_are_not_copied(

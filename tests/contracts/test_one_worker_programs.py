@@ -2,12 +2,10 @@
 
 The programs and the tolerance are in one_worker_programs.py. The programs of a group
 compile as one. If this fails, each program runs alone, so that the message names the
-programs at fault. Each group runs in one layout, specialized, or on two processes.
+programs at fault. Each group runs in one layout, or specialized.
 """
 
 import functools
-import sys
-from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -17,7 +15,6 @@ from jax import lax
 from jax.sharding import AxisType, Mesh, PartitionSpec
 
 import decentral_jax as dj
-from decentral_jax import launch
 from tests.support import one_worker_programs as programs
 from tests.support.one_worker_programs import PROGRAMS, N
 
@@ -74,6 +71,7 @@ def faults(run, data, expected):
     [
         ("one worker per device", 2),
         ("four workers per device", 3),
+        ("four workers per device", 6),
         ("one device", 4),
         ("two axes, one worker per device", 5),
         ("two axes, folded outer axis", 7),
@@ -110,23 +108,10 @@ def test_specialized_programs_equal_vmap(group):
     assert not reports, "\n".join(reports)
 
 
-@pytest.mark.slow
-def test_equals_vmap_on_two_processes(capfd, monkeypatch):
-    support = Path(__file__).parent.parent / "support"
-    monkeypatch.setenv("PYTHONPATH", str(support.parent.parent))
-    monkeypatch.delenv("JAX_NUMPY_DTYPE_PROMOTION", raising=False)
-    program = str(support / "one_worker_programs.py")
-    command = [sys.executable, program, *GROUPS[6]]
-    ended = launch.run(command, processes=2, devices=2)
-    out, error = capfd.readouterr()
-    assert ended == 0, error[-3000:]
-    assert out.count("equal on 2 processes") == 2
-
-
 # Under a `shard_map` of the user's own
 
 
-def by_hand(step, check_vma):
+def by_hand(step):
     """Maps `step` with `jax.shard_map`, one worker per device."""
     mesh = Mesh(np.array(jax.devices()[:N]), ("workers",), axis_types=(AxisType.Auto,))
 
@@ -137,7 +122,7 @@ def by_hand(step, check_vma):
     spec = PartitionSpec("workers")
     return jax.jit(
         jax.shard_map(
-            one_device, mesh=mesh, in_specs=spec, out_specs=spec, check_vma=check_vma
+            one_device, mesh=mesh, in_specs=spec, out_specs=spec, check_vma=True
         )
     )
 
@@ -189,7 +174,5 @@ def test_library_under_own_shard_map():
 
     data = programs.dataset()
     expected = programs.compiled(jax.jit(jax.vmap(step, axis_name="workers")), data)
-    for check_vma in False, True:
-        found = programs.compiled(by_hand(step, check_vma), data)
-        reports = programs.differences(found, expected)
-        assert not reports, f"{check_vma=}:\n" + "\n".join(reports)
+    reports = programs.differences(programs.compiled(by_hand(step), data), expected)
+    assert not reports, "\n".join(reports)

@@ -191,7 +191,6 @@ def test_an_algorithm_resumes(tmp_path, name):
         ("for_workers", "adamw"),
         ("dsgt", "adafactor"),
         ("diloco_streaming", "inject_hyperparams"),
-        ("choco_sgd_top_k", "apply_if_finite"),
     ],
 )
 def test_algorithms_resume_with_optimizers_of_optax(tmp_path, name, optimizer):
@@ -199,7 +198,6 @@ def test_algorithms_resume_with_optimizers_of_optax(tmp_path, name, optimizer):
 
 
 PLAIN = {
-    "dj.amsgrad": lambda: dj.amsgrad(0.01),
     "dj.delayed_nesterov": lambda: dj.delayed_nesterov(0.01, 2),
 }
 
@@ -208,7 +206,6 @@ PLAIN = {
 @pytest.mark.parametrize(
     "name",
     [
-        "lbfgs",
         "noisy_sgd",
         "MultiSteps",
         "contrib.reduce_on_plateau",

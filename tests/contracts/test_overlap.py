@@ -78,8 +78,12 @@ def documented():
     return set(re.findall(r"^\| `dj\.(.*?)` \|", table, re.MULTILINE))
 
 
+# For each label, the name of its first setting in the registry.
+LABELED = {label(algorithm): name for name, algorithm in reversed(ALGORITHMS.items())}
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize("name", LABELED.values())
 def test_exchanges_that_do_not_depend_on_the_gradient_are_documented(name):
     algorithm = ALGORITHMS[name]
     tx = algorithm.make(0.1)

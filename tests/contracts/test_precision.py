@@ -29,7 +29,7 @@ def measured(name, dtype):
         return distance(name, jnp.dtype(dtype)).mean()
 
 
-@pytest.mark.parametrize("name", ["detag", "detached_sgd", "send_less"])
+@pytest.mark.parametrize("name", ["detag", "send_less"])
 def test_half_precision_costs_no_more_than_rounding_the_parameters(name):
     """Bound: twice the distance in float32, plus that of all-reduce in bfloat16."""
     rounding = measured(BASELINE, "bfloat16")

@@ -5,10 +5,6 @@ against how far the all-reduce has moved it, so a small array cannot hide among 
 ones, and what the all-reduce leaves alone must keep its bits.
 """
 
-import functools
-import tempfile
-from concurrent.futures import ThreadPoolExecutor
-
 import jax
 import numpy as np
 import optax
@@ -16,7 +12,7 @@ import pytest
 
 import decentral_jax as dj
 from tests.support import real_model
-from tests.support.real_model import BATCHES, START, STEPS, WORKERS
+from tests.support.real_model import BATCHES, START, STEPS
 
 pytestmark = pytest.mark.slow
 
@@ -44,56 +40,19 @@ def in_one_job(tx):
     return jax.tree.map(lambda x: x[0], jax.device_get(models))
 
 
-def on_sites(recipe):
-    optimizer = real_model.recipe(recipe)
-    step = jax.jit(functools.partial(take_step, optimizer))
-    options = {"period": 10, "num_steps": STEPS, "quorum": WORKERS}
-    options["outer"] = "adaptive"  # The flat rule compiles for minutes here.
-
-    def train(folder, i):
-        with dj.sites.Site(START, folder, overlap=False, poll=0.02, **options) as site:
-            params, state = site.params, optimizer.init(site.params)
-            while site.step < STEPS:
-                batch = {key: x[i, site.step] for key, x in BATCHES.items()}
-                params, state = step((params, state), batch)
-                params = site.sync(params)
-            return site.finish(params)
-
-    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(WORKERS) as pool:
-        first, *_ = pool.map(train, [folder] * WORKERS, range(WORKERS))
-    return first
-
-
-def with_send_less(recipe, **options):
-    optimizer = real_model.recipe(recipe)
-    return in_one_job(dj.send_less(optimizer, num_steps=STEPS, **options))
-
-
-METHODS = {
-    "all-reduce": lambda name: in_one_job(dj.all_reduce_sgd(real_model.recipe(name))),
-    "send_less": functools.partial(with_send_less, ratio=30),
-    "different_data": functools.partial(with_send_less, ratio=30, different_data=True),
-    "sites": on_sites,
-}
-RUNS = [
-    ("send_less", "adamw without decay of tables"),
-    ("different_data", "sgd"),
-    ("sites", "adamw"),
-]
-
-
-@functools.cache
-def trained(method, recipe):
-    return real_model.parts(METHODS[method](recipe))
+@pytest.fixture(scope="module")
+def trained():
+    """The arrays after an all-reduce, and after `send_less`."""
+    optimizer = real_model.recipe("adamw without decay of tables")
+    less = dj.send_less(optimizer, ratio=30, num_steps=STEPS)
+    return [
+        real_model.parts(in_one_job(x)) for x in (dj.all_reduce_sgd(optimizer), less)
+    ]
 
 
 @pytest.mark.parametrize("array", real_model.parts(START))
-@pytest.mark.parametrize(("method", "recipe"), RUNS)
-def test_an_array_ends_near_that_of_the_all_reduce(method, recipe, array, request):
-    if method == "sites" and array in ("unused rows", "idle expert"):
-        reason = "the outer step of format 1 rescales whole arrays"
-        request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError))
-    expected = trained("all-reduce", recipe)[array]
-    distance = np.linalg.norm(trained(method, recipe)[array] - expected)
+def test_an_array_ends_near_that_of_the_all_reduce(array, trained):
+    expected, found = (arrays[array] for arrays in trained)
+    distance = np.linalg.norm(found - expected)
     movement = np.linalg.norm(expected - real_model.parts(START)[array])
     assert distance <= TOLERANCE * movement

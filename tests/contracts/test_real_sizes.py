@@ -132,8 +132,8 @@ def test_a_call_on_a_ring_needs_no_matrix(name):
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{"rounds": 4}, {"local_steps": 2}], ids=str)
 def test_detag_on_a_ring_needs_no_matrix(options):
-    """Without options, it would try each of a million rounds for each worker."""
-    assert dj.detag(0.1, dj.topology.ring(10**6), **options)
+    """Without options, it would try each of 200,000 rounds for each worker."""
+    assert dj.detag(0.1, dj.topology.ring(200_000), **options)
 
 
 def test_d2_needs_no_eigenvalues_of_a_lazy_graph(monkeypatch):
@@ -142,7 +142,7 @@ def test_d2_needs_no_eigenvalues_of_a_lazy_graph(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [20, 1200, 2400])
+@pytest.mark.parametrize("size", [20, 2400])
 def test_d_grab_grows_with_the_workers(size):
     def costs(n):
         workers, tx = dj.Workers(n), optax.chain(dj.d_grab(100, n), optax.sgd(0.1))

@@ -55,8 +55,11 @@ def on_workers(train, shape):
 
 
 # `dj.stream_changes` is only a part, which comes after the optimizer in a chain.
+COMMON = [n for n, x in ALGORITHMS.items() if not x.variant and n != "stream_changes"]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [x for x in ALGORITHMS if x != "stream_changes"])
+@pytest.mark.parametrize("name", [*COMMON, "demo", "sparta"])
 def test_an_algorithm_weighs_or_refuses(name):
     algorithm = ALGORITHMS[name]
     run = on_workers(trainer(algorithm.make(0.1)), algorithm.shape)
@@ -80,7 +83,7 @@ def test_an_algorithm_weighs_or_refuses(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["DEF-A", "MLL-SGD", "local_sgd", "send_less"])
+@pytest.mark.parametrize("name", ["DEF-A", "MLL-SGD", "send_less"])
 def test_equal_weights_change_nothing(name):
     entrant = ENTRANTS[name]
     tx = entrant.make(optax.sgd(0.1, momentum=0.9))

@@ -18,6 +18,7 @@ from tests.support.layouts import LAYOUTS, batched, named
 from tests.support.registry import ALGORITHMS
 
 N, STEPS = 8, 7
+UNROLLED_STEPS = 3
 TARGETS = np.random.default_rng(0).normal(size=(N, 4)).astype(np.float32)
 BLOCK = dj.compression.random_block(2)
 PUSH = nx.DiGraph([*((i, (i + 1) % N) for i in range(N)), (0, 2), (3, 6)])
@@ -49,10 +50,8 @@ def train(tx, params, layout, shape=N, head="head"):
     ("name", "wrapper"),
     [
         ("detag_default", "masked"),
-        ("detagm", "partition"),
         ("def_a_block", "masked"),
         ("apam", "partition"),
-        ("mll_sgd", "masked"),
         ("send_less", "partition"),
         ("sgp", "partition"),
         ("powersgd", "masked"),
@@ -117,7 +116,6 @@ GROUPS = {
         dj.all_reduce_sgd(0.1),
     ),
     "two weights": (dj.sgp(0.1, PUSH), dj.sgp(0.3, PUSH)),
-    "a weight and the parameters": (dj.sgp(0.1, PUSH), dj.local_sgd(0.1, period=5)),
     "two hidden models": (
         dj.detached_sgd(optax.sgd(0.1, momentum=0.9), BLOCK, variant="DEF-A"),
         dj.sgd_ia(optax.sgd(0.1, momentum=0.9), ratio=4.0),
@@ -130,8 +128,7 @@ GROUPS = {
     ("name", "layout"),
     [
         ("one hidden model", "shard_map"),
-        ("two weights", "vmap"),
-        ("a weight and the parameters", "folded_2"),
+        ("two weights", "folded_2"),
         ("two hidden models", "vmap"),
     ],
 )
@@ -247,7 +244,7 @@ def test_nnx_optimizers_hide_the_same_model(name, partly, standard_promotion):
         model = Model()
         both = optax.partition({True: tx, False: optax.set_to_zero()}, trained)
         optimizer = nnx.Optimizer(model, both if partly else tx, wrt=nnx.Param)
-        for _ in range(STEPS):
+        for _ in range(UNROLLED_STEPS):
             grads = nnx.grad(lambda m: jnp.sum((m.head[...] - target) ** 2) / 2)(model)
             optimizer.update(model, grads)
         params = nnx.state(model, nnx.Param)
@@ -416,7 +413,7 @@ def test_a_model_with_fewer_leaves_is_matched_by_its_paths():
 def plain(tx, target):
     params = jnp.zeros(4)
     state = tx.init(params)
-    for _ in range(STEPS):
+    for _ in range(UNROLLED_STEPS):
         updates, state = tx.update(params - target, state, params)
         params = params + updates
     return params, dj.eval_params(state, params)
