@@ -79,6 +79,8 @@ RIGHT = {
     "Adafactor with a decay": ADAFACTOR(weight_decay_rate=1e-3),
     "schedule-free AdamW": optax.contrib.schedule_free_adamw(2e-3, weight_decay=0.5),
     "schedule-free SGD": optax.contrib.schedule_free_sgd(1e-3, weight_decay=0.5),
+    "master weights in bfloat16": with_master_weights(ADAMW),
+    "follow_exchanges": dj.follow_exchanges(with_master_weights(ADAMW)),
     "follow_exchanges in bfloat16": dj.follow_exchanges(with_master_weights(ADAMW)),
 }
 
@@ -97,6 +99,7 @@ def of_all_reduce(name):
     ("name", "algorithm"),
     [
         ("decay in AdamW", "send_less"),
+        ("master weights in bfloat16", "send_less"),
         ("decay in SGD", "for_workers"),
         ("decay before Adam", "for_workers"),
         ("clipping that acts", "for_workers"),
@@ -109,7 +112,9 @@ def of_all_reduce(name):
 )
 def test_it_decays_and_advances_as_after_an_all_reduce(name, algorithm):
     model = trained(ALGORITHMS[algorithm](RIGHT[name]), dtype_of(name))
-    assert_like(model, of_all_reduce(name))
+    # In half precision, the period of `send_less` is 4.
+    is_flattened = (algorithm, dtype_of(name)) == ("send_less", "bfloat16")
+    assert_like(model, of_all_reduce(name), is_flattened)
 
 
 @pytest.mark.slow
@@ -138,25 +143,31 @@ def test_without_the_wrapper_adam_advances_less_than_half_as_far():
 
 
 @pytest.mark.slow
-def test_the_outer_step_makes_up_for_shortened_local_steps():
+@pytest.mark.parametrize("name", ["schedule-free AdamW", "follow_exchanges"])
+def test_the_outer_step_makes_up_for_shortened_local_steps(name):
     """Also if the optimizer holds a model, whose steps are not shortened."""
-    name = "schedule-free AdamW"
     model = trained(dj.send_less(RIGHT[name], ratio=200))
     assert_like(model, of_all_reduce(name), is_flattened=True)
 
 
 @pytest.mark.slow
-def test_a_projection_is_refused_and_the_remedy_works():
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_a_projection_is_refused_and_the_remedy_works(algorithm):
     def project(update, x, start):
         return jnp.clip(x + update, start - 0.2, start + 0.2) - x
 
     projection = optax.stateless(lambda *trees: jax.tree.map(project, *trees, START))
     with pytest.raises(ValueError, match="wrap only the part that takes the step"):
-        trained(ALGORITHMS["send_less"](optax.chain(ADAMW, projection)))
+        trained(ALGORITHMS[algorithm](optax.chain(ADAMW, projection)))
     remedy = optax.chain(dj.for_workers(ADAMW), projection)
-    model = trained(dj.d_psgd(remedy, RING, order="adapt_then_combine"))
+    outer = {"send_less": ALGORITHMS["send_less"], "for_workers": gossip}[algorithm]
+    model = trained(outer(remedy))
     assert np.abs(model["kernel"] - START["kernel"]).max() < 0.21
     assert_like(model, trained(dj.all_reduce_sgd(optax.chain(ADAMW, projection))))
+
+
+def gossip(optimizer):
+    return dj.d_psgd(optimizer, RING, order="adapt_then_combine")
 
 
 IN_HUBS = {
@@ -203,9 +214,10 @@ def test_a_frozen_leaf_keeps_its_bits():
     ("make", "name"),
     [
         (ALGORITHMS["send_less"], "decay in SGD"),
+        (ALGORITHMS["for_workers"], "decay in AdamW"),
         (functools.partial(dj.send_less, ratio=200), "decay in AdamW"),
     ],
-    ids=["send_less", "ratio 200"],
+    ids=["send_less", "for_workers", "ratio 200"],
 )
 def test_unused_rows_decay_as_on_one_machine(make, name):
     is_used = (np.arange(32) % 2 == 0)[:, None]
@@ -218,6 +230,7 @@ def test_unused_rows_decay_as_on_one_machine(make, name):
 
 
 ALLOWING_FOR_NOISE = {
+    "for_workers": (dj.for_workers(ADAMW), 1),
     "in a chain": (optax.chain(CLIP(1e9), dj.for_workers(ADAMW)), 1),
     "worker_adamw": (dj.worker_adamw(2e-3, weight_decay=0.5), 0),
 }
@@ -235,13 +248,17 @@ def test_nothing_is_wrapped_twice(name):
 
 
 @pytest.mark.slow
-def test_the_wrapper_does_nothing_where_the_algorithm_makes_up_for_the_noise():
-    found, expected = (
-        trained(dj.all_reduce_sgd(x)) for x in (dj.for_workers(ADAMW), ADAMW)
-    )
+@pytest.mark.parametrize(
+    "make",
+    [dj.all_reduce_sgd, functools.partial(dj.send_less, ratio=30, streaming=True)],
+    ids=["all-reduce", "flat rule"],
+)
+def test_the_wrapper_does_nothing_where_the_algorithm_makes_up_for_the_noise(make):
+    found, expected = (trained(make(x)) for x in (dj.for_workers(ADAMW), ADAMW))
     np.testing.assert_allclose(found["kernel"], expected["kernel"], atol=1e-5)
 
 
+@functools.cache
 def loss_on_digits(make, num_workers):
     """Returns the held-out loss of a small network after 300 steps of SGD."""
     images, labels = load_digits(return_X_y=True)
@@ -269,7 +286,8 @@ def loss_on_digits(make, num_workers):
 
 
 @pytest.mark.slow
-def test_a_short_run_of_sgd_keeps_most_of_the_gain_of_an_all_reduce():
+@pytest.mark.parametrize("streaming", [False, True])
+def test_a_short_run_of_sgd_keeps_most_of_the_gain_of_an_all_reduce(streaming):
     one, all_reduce = (loss_on_digits(dj.all_reduce_sgd, n) for n in (1, N))
-    make = functools.partial(dj.send_less, ratio=30, num_steps=300)
+    make = functools.partial(dj.send_less, ratio=30, num_steps=300, streaming=streaming)
     assert one - loss_on_digits(make, N) > 0.7 * (one - all_reduce) > 0

@@ -1,6 +1,7 @@
 """Each neighbor gets its own message in every layout, and RelaySum is built on it."""
 
 import functools
+import sys
 
 import jax
 import jax.numpy as jnp
@@ -10,8 +11,10 @@ import optax
 import pytest
 
 import decentral_jax as dj
+from decentral_jax import launch
 from tests.support.layouts import LAYOUTS
 from tests.support.pages import marked
+from tests.support.paths import ROOT
 from tests.support.workers import workers_on
 
 N = 8
@@ -134,6 +137,32 @@ def test_keys_are_refused():
         LAYOUTS["vmap"](lambda x: dj.send_to_neighbors(x, CHAIN))(keys)
 
 
+TWO_PROCESSES = """
+import jax, numpy as np
+import decentral_jax as dj
+jax.config.update("jax_platforms", "cpu")
+dj.initialize(timeout=120)
+for n in (4, 8):
+    workers, own = dj.Workers(n), np.arange(n)
+    send = workers.spmd(lambda rows: dj.send_to_neighbors(rows, dj.topology.path(n)))
+    neighbors = np.array([[1, -1], *zip(own, own[2:]), [n - 2, -1]])
+    rows = np.float32(10 * own[:, None] + neighbors)
+    expected = np.where(neighbors < 0, 0, 10 * neighbors + own[:, None])
+    for x in workers.gather(send(workers.shard((rows, np.int32(rows))))):
+        np.testing.assert_array_equal(x, expected)
+print("delivered")
+"""
+
+
+@pytest.mark.slow
+def test_two_processes(monkeypatch, capfd):
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    ended = launch.run([sys.executable, "-c", TWO_PROCESSES], processes=2, devices=2)
+    out, error = capfd.readouterr()
+    assert ended == 0, error[-3000:]
+    assert out.count("delivered") == 2
+
+
 def relay_sgd(tree):
     """Returns the manual's algorithm, and its NumPy version."""
     names = {"dj": dj, "jax": jax, "np": np, "optax": optax}
@@ -145,3 +174,22 @@ def relay_sgd(tree):
 @pytest.mark.slow
 def test_relay_sum_equals_its_delayed_means_on_a_tree():
     dj.testing.check_method(*relay_sgd(TREE), N, bytes_sent=3 * 44)
+
+
+@pytest.mark.slow
+def test_relay_sum_has_the_same_results_on_any_number_of_devices():
+    tx, rule = relay_sgd(TREE)
+    optima = np.random.default_rng(0).standard_normal((N, 3), "float32")
+
+    def train(optimum):
+        def step(carry, _):
+            x, state = carry
+            updates, state = tx.update(x - optimum, state, x)
+            return (x + updates, state), None
+
+        return jax.lax.scan(step, (0 * optimum, tx.init(optimum)), length=12)[0][0]
+
+    expected = rule(lambda t, i, x: x - optima[i], np.zeros((N, 3)), 12)[-1]
+    for count in (1, 2, 8):
+        found = workers_on(count).spmd(train)(optima)
+        np.testing.assert_allclose(found, expected, atol=1e-6)

@@ -80,10 +80,7 @@ def recipe(name):
     """Returns an optimizer with a guard against NaN, clipping, decay, and two rates."""
 
     def with_rate(factor):
-        peak = factor * (0.05 if name == "sgd" else 0.01)
-        rate = optax.linear_schedule(peak, 0.0, STEPS)
-        if name == "sgd":
-            return optax.chain(optax.add_decayed_weights(0.01), optax.sgd(rate, 0.8))
+        rate = optax.linear_schedule(factor * 0.01, 0.0, STEPS)
         return optax.adamw(rate, weight_decay=0.1, mask=decays)
 
     def decays(params):
