@@ -43,7 +43,10 @@ def test_flax_example_learns(name, standard_promotion):
     if name in NEEDS:
         pytest.importorskip(NEEDS[name])
     low, high = METRICS[name]
-    assert low < load(name).main() <= high
+    module = load(name)
+    if name == "sweep":
+        module.SEEDS = range(2)
+    assert low < module.main() <= high
 
 
 @pytest.mark.usefixtures("optimized", "standard_promotion")

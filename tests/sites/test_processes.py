@@ -158,7 +158,7 @@ step = jax.jit(lambda xs: [2 * x for x in xs], donate_argnums=0)
 
 @jax.jit
 def slow(x):
-    return jax.lax.fori_loop(0, 20, lambda _, y: jnp.tanh(y @ y), x).mean()
+    return jax.lax.fori_loop(0, 60, lambda _, y: jnp.tanh(y @ y), x).mean()
 
 options = {"poll": 0.05, "outer": "adaptive"}
 with dj.sites.Site([*map(place, shardings)], sys.argv[1], **options) as site:

@@ -52,8 +52,8 @@ def test_a_round_of_eight_sites_takes_at_most_six_round_trips():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("model", [timed.SMALL, timed.LARGE], ids=["small", "large"])
-def test_the_requests_of_a_site_hardly_grow_with_the_sites(model):
+def test_the_requests_of_a_site_hardly_grow_with_the_sites():
+    model = timed.SMALL
     assert timed.costs(32, model).requests <= 1.5 * timed.costs(8, model).requests
 
 

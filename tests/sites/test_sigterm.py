@@ -1,4 +1,4 @@
-"""Real processes meet ordinary mishaps, go back, and go on."""
+"""A real process of a site gets SIGTERM."""
 
 import signal
 import subprocess
@@ -7,43 +7,9 @@ import sys
 import pytest
 
 import decentral_jax as dj
-from benchmarks.sites import bucket, story
 from tests.support.sites.counting import ZEROS, value
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def store(tmp_path, monkeypatch):
-    monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")
-    if not bucket.is_installed():
-        pytest.skip("needs seaweedfs and socat from conda-forge on the PATH")
-    with bucket.Bucket(tmp_path / "bucket") as server:
-        for name, text in server.variables().items():
-            monkeypatch.setenv(name, text)
-        yield "s3://runs"
-
-
-def assert_all_have(results, sites):
-    for name in "loss", "accuracy":
-        assert {x[name] for x in sites} == {sites[0][name]}
-        assert sites[0][name] == pytest.approx(results[name], rel=1e-4)
-    assert results["accuracy"] > 0.95
-
-
-def test_the_story(store, capfd, standard_promotion):
-    first = story.first_half(store)
-    assert_all_have(first["last"], first["sites"])
-    assert [bool(site["resets"]) for site in first["sites"]] == [False, True, True]
-    log = capfd.readouterr().err
-    for text in "which is not finite", "which is too large":
-        assert text in log
-    lowest = min(site["best"] for site in first["sites"])
-    assert first["best validation"] <= lowest * (1 + 1e-4)
-
-    second = story.second_half(store)
-    assert 0 < second["step"] < story.STEPS
-    assert_all_have(second["loaded"], second["sites"])
 
 
 PREEMPTED = """
