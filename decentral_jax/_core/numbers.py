@@ -84,7 +84,11 @@ def _safe_sqrt_jvp(primals: tuple, tangents: tuple) -> tuple[jax.Array, jax.Arra
 
 def wide_copy(x: jax.typing.ArrayLike) -> jax.Array:
     """Returns a copy of an array, in its accumulation dtype."""
-    return jnp.copy(wide(x))
+    x = wide(x)
+    copy = jnp.copy(x)
+    if isinstance(copy, Tracer) or copy.sharding.memory_kind == x.sharding.memory_kind:
+        return copy
+    return jax.device_put(copy, x.sharding)  # JAX 0.10 has moved it from the host.
 
 
 def starting_copy(copy: PyTree, params: PyTree, count: jax.typing.ArrayLike) -> PyTree:

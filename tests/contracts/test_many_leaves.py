@@ -72,7 +72,7 @@ def size(jaxpr):
     return len(jaxpr.eqns) + sum(size(x) for x in jaxprs if hasattr(x, "eqns"))
 
 
-def equations_per_leaf(tx, shape):
+def equations_per_leaf(tx, shape, more=16):
     """Equations that one more leaf adds to an update, which handles 16 together."""
     sizes, update = tuple(named(shape).values()), nested_vmap(tx.update, shape)
 
@@ -84,7 +84,7 @@ def equations_per_leaf(tx, shape):
         )
         return size(jax.make_jaxpr(update)(*given).jaxpr)
 
-    return (count(48) - count(32)) / 16
+    return (count(32 + more) - count(32)) / more
 
 
 @pytest.mark.slow
@@ -99,7 +99,8 @@ def test_a_leaf_adds_few_equations(name):
 def test_a_leaf_adds_few_equations_to_a_compressed_exchange():
     signs = dj.error_feedback(C.bidirectional(C.sign()))
     tx = dj.diloco(0.1, period=4, exchange=signs)
-    assert equations_per_leaf(tx, {"workers": 8}) < 4
+    # With 48 leaves, the message would need padding, whose equations are no leaf's.
+    assert equations_per_leaf(tx, {"workers": 8}, more=32) < 4
 
 
 @pytest.mark.slow

@@ -549,8 +549,12 @@ JOBS["cdcfd4b"] = {
 # Checkpoints of format 3, and the states with `peak`, `heard`, or `batch_weights`.
 JOBS["9be2e35"] = {
     name: JOBS["cdcfd4b"][name]
-    for name in ("detag", "def_a", "d_grab", "mll_sgd", "mean_nnx", "flat_streaming")
+    for name in ("detag", "def_a", "d_grab", "mll_sgd", "mean_nnx")
 } | {name: JOBS["ce9a44b"][name] for name in ("dsgt", "beer", "detag_phase_end")}
+# As the changelog says, `dj.worker_adamw` in the flat rule has the steps of AdamW.
+JOBS["9be2e35"]["flat_streaming"] = dataclasses.replace(
+    JOBS["cdcfd4b"]["flat_streaming"], has_new_rule=True
+)
 
 # The last commit with the adaptive rule, and with the mean one without a wrapper.
 JOBS["6ae10e7"] = {
