@@ -92,7 +92,7 @@ def one_of_each_constructor():
 
 
 # Whole copies of the model in a step. Most pass a tree through a conditional.
-COPIES = {"demo": 8, "scaffold": 3, "send_less_flat": 1}
+COPIES = {"demo": 8, "scaffold": 3, "send_less_streaming": 2}
 COPIES |= dict.fromkeys(["cser", "sparta", "k_gt", "ringleader"], 2)
 COPIES |= dict.fromkeys(["dsgt", "detag", "beer", "mll_sgd", "hl_sgd", "mtgc"], 1)
 
