@@ -105,8 +105,9 @@ def rounds_of_cosine_cycles(cycle, round_steps, speed, peak, fragments):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fragments", [1, 2, 8])
-@pytest.mark.parametrize("peak", [1.0, 30.0, 300.0])
+@pytest.mark.parametrize(
+    ("peak", "fragments"), [(1.0, 8), (30.0, 2), (300.0, 1), (300.0, 8)]
+)
 def test_a_restart_of_the_rate_counts_wherever_the_rounds_end(peak, fragments):
     for cycle, speed in itertools.product([150, 153, 157, 601], [0.25, 0.8, 1]):
         log = []

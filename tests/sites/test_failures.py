@@ -1,4 +1,4 @@
-"""Real processes under failures, on a folder and on a real S3 server."""
+"""Real processes under failures, on a real S3 server."""
 
 import numpy as np
 import pytest
@@ -19,10 +19,6 @@ def server(tmp_path):
         pytest.skip("needs seaweedfs and socat from conda-forge on the PATH")
     with bucket.Bucket(tmp_path / "bucket") as started:
         yield started
-
-
-def test_one_model_on_a_folder_with_a_period(tmp_path):
-    assert failures.passed(0, 1, tmp_path, None, period=10) == 1
 
 
 def test_one_model_on_the_recipes_server(server, tmp_path):

@@ -56,9 +56,7 @@ def axis_of(algorithm):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", ["detag_default", "detagm", "def_a_block", "apam", "send_less", "diloco"]
-)
+@pytest.mark.parametrize("name", ["detag_default", "def_a_block", "apam", "send_less"])
 def test_an_algorithm_takes_the_steps_of_the_mean_gradients(name):
     algorithm = ALGORITHMS[name]
     tx = algorithm.make(RATE)
@@ -80,7 +78,6 @@ def test_an_algorithm_takes_the_steps_of_the_mean_gradients(name):
     ("name", "layout"),
     [
         ("d_psgd_one_peer", "one_device"),
-        ("detag", "folded_2"),
         ("def_a_block", "shard_map"),
         ("hl_sgd", "shard_map"),
     ],

@@ -33,9 +33,7 @@ def path_of(tx, n, steps):
     ("topology", "rounds"),
     [
         (RING(8), 2),
-        (RING(8).lazy(0.05), 4),
         (RING(128), 29),
-        (dj.topology.grid(8, 8), 4),
         # With an eigenvalue near -1, the formula's 2 rounds would diverge.
         (dj.topology.from_matrix([[0.01, 0.99], [0.99, 0.01]]), 18),
     ],

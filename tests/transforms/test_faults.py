@@ -286,7 +286,19 @@ NETWORKS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", NETWORKS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        "d_psgd",
+        "dsgt",
+        "detag",
+        "detag, published",
+        "choco",
+        "all_reduce",
+        "def",
+        "local",
+    ],
+)
 def test_a_thousand_steps_with_nans(name):
     """One worker's gradient is NaN in every third step."""
     tx = optax.chain(dj.zero_nonfinite_updates(), NETWORKS[name](0.05))

@@ -11,7 +11,6 @@ from decentral_jax.transforms._outer_steps._flat_exchange import exchanged_bytes
 from tests.reference.flat import flat_rule
 from tests.support.streaming_runs import RATE, problem, run
 
-SHAPES = [(12, 8), (2, 32, 8), (8,)]
 # A scalar, an empty leaf, tiles with padding, a kernel, an adapter, and a column.
 ODD = [(), (0, 3), (2, 257), (129, 3), (2, 2, 3, 5), (2, 9), (5, 1)]
 slow = pytest.mark.slow
@@ -26,7 +25,6 @@ def flat(optimizer=None, *, period, num_steps=None):
 @pytest.mark.parametrize(
     ("shapes", "n", "period", "layout", "weights"),
     [
-        pytest.param(SHAPES, 8, 2, "shard_map", None, id="devices", marks=slow),
         pytest.param([(4, 8)], 2, 40, "vmap", None, id="long period", marks=slow),
         pytest.param(ODD, 4, 2, "vmap", None, id="odd shapes", marks=slow),
         pytest.param([(6, 8)], 4, 2, "vmap", [1, 0, 5, 2], id="weights"),

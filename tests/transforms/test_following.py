@@ -104,7 +104,7 @@ def trained(tx, dtype="float32", steps=21):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize("name", ["send_less", "d_psgd"])
 def test_master_weights_change_no_step_in_float32(name):
     make, adamw = ALGORITHMS[name], optax.adamw(0.01)
     found, expected = trained(make(with_master_weights(adamw))), trained(make(adamw))

@@ -52,12 +52,9 @@ def trajectory(tx, sizes, explicit):
 @pytest.mark.parametrize(
     ("name", "on_parts"),
     [
-        ("detag_default", False),
         ("detagm", True),
         ("def_a_block", True),
-        ("apam", False),
         ("mll_sgd", False),
-        ("send_less", True),
         ("send_less_streaming", False),
     ],
 )

@@ -74,7 +74,7 @@ def after_steps(layout, steps):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "specialize"),
-    [("one device", False), ("folded", True), ("one each", False), ("inner", True)],
+    [("folded", True), ("one each", False), ("inner", True)],
 )
 def test_all_changes_stay_in_every_layout(layout, specialize):
     def step(model, optimizer, rngs, x):

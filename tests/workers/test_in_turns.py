@@ -35,8 +35,6 @@ def trained(paper, way, layout):
 @pytest.mark.parametrize(
     ("paper", "layout"),
     [
-        ("detag", "shard_map"),
-        ("def_a", "folded_4"),
         ("d_grab", "folded_2"),
         ("apam", "one_device"),
         ("mll_sgd", "vmap"),

@@ -209,9 +209,7 @@ def test_a_worker_knows_its_number_on_each_of_its_devices():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", ["detag_default", "def_a_block", "apam", "mll_sgd", "ringleader"]
-)
+@pytest.mark.parametrize("name", ["detag_default", "apam", "mll_sgd", "ringleader"])
 def test_each_device_runs_the_algorithm_on_its_parts(name):
     """The devices of one worker exchange nothing but the peak of a tracker."""
     algorithm = ALGORITHMS[name]

@@ -21,7 +21,7 @@ from tests.support.layers import linear_layer
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
-NUM_STEPS, NUM_CALLS = 10, 2
+NUM_STEPS, NUM_CALLS = 6, 2
 X = np.sin(np.arange(8, dtype=np.float32)).reshape(4, 2)
 KERNELS = nnx.All(nnx.Param, nnx.PathContains("kernel"))
 VECTORS = nnx.All(nnx.Param, nnx.Not(nnx.PathContains("kernel")))

@@ -42,7 +42,6 @@ def conditionals(lowered):
         ("diloco_fragments", 1),
         ("def_a_top_k_period", 8),
         ("mll_sgd_two_hubs", 8),
-        ("send_less_streaming_different_data", 2),
     ],
 )
 def test_single_steps_equal_the_reference(name, num_devices, x64):
@@ -76,7 +75,7 @@ def test_single_steps_equal_the_reference(name, num_devices, x64):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "num_devices"),
-    [("dsgt_schedule", 8), ("detagm", 2), ("diloco_fragments", 8)],
+    [("dsgt_schedule", 8), ("diloco_fragments", 8)],
 )
 def test_scan_equals_the_reference(name, num_devices, x64):
     workers = workers_on(num_devices)

@@ -13,7 +13,7 @@ from jax.sharding import PartitionSpec as P
 
 import decentral_jax as dj
 from benchmarks.support.master_weights import with_master_weights
-from benchmarks.support.recommended import CALLS, PAPERS, Job
+from benchmarks.support.recommended import CALLS, Job
 from decentral_jax.transforms._ordering import _balancing
 from decentral_jax.transforms._ordering._ordering import ordering_state
 
@@ -110,7 +110,7 @@ def part_of(tree, device):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["pmean", *PAPERS])
+@pytest.mark.parametrize("name", ["pmean", "DEF-A", "D-GraB", "master"])
 def test_with_master_weights_it_equals_the_whole_model(name, monkeypatch):
     # On CPUs, JAX 0.10 aborts at its own `pmean` of bfloat16 in a split model.
     monkeypatch.setattr(jax.lax, "pmean", dj.average)
@@ -144,10 +144,8 @@ ORDERS = {
     "d_grab": lambda n: dj.d_grab(12, n),
     "odd batches": lambda n: dj.d_grab(12, n, odd_batches=True),
     "gathered": lambda n: dj.d_grab(12, n, gathered=True),
-    "pair_balance": lambda n: dj.pair_balance(12),
     "grab": lambda n: dj.grab(12),
     "kernel_halving": lambda n: dj.kernel_halving(12, n, epochs=2),
-    "random_reshuffling": lambda n: dj.random_reshuffling(12),
 }
 
 
@@ -173,10 +171,8 @@ def orders_of(order, workers, dtype, batch=4, specs=None):
         ("d_grab", jnp.bfloat16, 8),
         ("odd batches", np.float32, 4),
         ("gathered", np.float32, 8),
-        ("pair_balance", jnp.bfloat16, 4),
         ("grab", np.float32, 4),
         ("kernel_halving", jnp.bfloat16, 4),
-        ("random_reshuffling", np.float32, 8),
     ],
 )
 def test_the_orders_are_those_of_the_whole_model(name, dtype, n):

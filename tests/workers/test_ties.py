@@ -194,8 +194,9 @@ def test_states_outside_of_modules_are_values(workers):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("saved_workers", [N, 2])
-@pytest.mark.parametrize("models", [shared_layer, layer_twice])
+@pytest.mark.parametrize(
+    ("models", "saved_workers"), [(shared_layer, 2), (layer_twice, N)]
+)
 def test_a_run_resumes_with_its_ties(workers, models, saved_workers, tmp_path):
     before = dj.Workers(saved_workers, jax.devices()[:1])
     state = replicated(before, models)

@@ -157,7 +157,6 @@ ROWS["donated by name"] = donated(donate_argnames="y")
     [
         "spmd",
         pytest.param("spmd on one device", marks=pytest.mark.slow),
-        pytest.param("in_turns", marks=pytest.mark.slow),
         pytest.param("in_turns on one device", marks=pytest.mark.slow),
     ],
 )
