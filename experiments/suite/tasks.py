@@ -37,7 +37,7 @@ class Task:
     # From the peak learning rate and the number of steps.
     schedule: Callable[[float, int], optax.Schedule]
     # The arguments of AdamW. Muon and Lion read the weight decay.
-    adamw: dict[str, float]
+    adamw: dict[str, Any]
     clips: bool = False  # gradients, to the norm 1
     steps: int = 400
     labels: np.ndarray | None = None  # by which the workers' data differ, if they do

@@ -59,13 +59,7 @@ def test_passes_differ_only_in_their_random_numbers(name, reshuffles):
         ("shuffle", "new"),
         ("index, then shuffle", "new"),
         ("endless mixture", "new"),
-        *itertools.product(
-            ["shuffle", "index, then shuffle", "endless mixture", "own dataset"],
-            ["0.4.0"],
-        ),
-        *itertools.product(
-            ["shuffle", "mixture", "repeat", *sorted(MISREAD)], ["0.5.0"]
-        ),
+        *itertools.product(PIPELINES, ["0.4.0", "0.5.0"]),
     ],
 )
 def test_a_run_keeps_its_place(name, version, tmp_path):
@@ -135,11 +129,7 @@ def test_a_run_of_version_0_5_has_the_groups_of_grains_own_epochs(name):
         ("flat map", "repeat"),
         ("windows", "new"),
         ("one shard", "repeat"),
-        *itertools.product(["pairs"], ["0.4.0", "0.5.0", "0.6.0"]),
-        ("zip", "0.4.0"),
-        ("flat map", "0.5.0"),
-        ("windows", "0.6.0"),
-        ("one shard", "0.6.0"),
+        *itertools.product(REGROUPED, ["0.4.0", "0.5.0", "0.6.0"]),
     ],
 )
 def test_a_run_with_groups_keeps_its_place(name, version, tmp_path):
