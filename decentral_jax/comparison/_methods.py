@@ -146,9 +146,9 @@ def each(fn: Callable[[Any], Any], optimizers: Any) -> Any:
 
 def with_call_for_each(method: Method | str, optimizers: Any) -> Method | str:
     """Makes a method's code fit a tuple or a dictionary of optimizers."""
-    if isinstance(method, str) or not (method.call or "").startswith("dj."):
+    if isinstance(method, str) or not method.call or not method.call.startswith("dj."):
         return method
-    of_one = (method.call or "").replace("(optimizer", "(x")
+    of_one = method.call.replace("(optimizer", "(x")
     if isinstance(optimizers, Mapping):
         call = f"{{name: {of_one} for name, x in optimizer.items()}}"
     elif type(optimizers) is tuple:

@@ -1,7 +1,5 @@
 """`send_less`, resumed with other settings, goes on as if it had always had them."""
 
-import functools
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -11,20 +9,11 @@ import pytest
 import decentral_jax as dj
 from decentral_jax.checkpoints import Checkpoints
 from tests.support.compressors import normal
+from tests.support.progress import with_progress
 
 N, SIZE = 4, 256
 START = jnp.zeros(SIZE)
 ADAM = {x: dj.send_less(optax.adam(0.1, b2=0.9), ratio=x) for x in (30, 400)}
-
-
-@functools.cache
-def compiled(tx):
-    def step(carry, grads):
-        params, state = carry
-        updates, state = tx.update(0.01 * grads, state, params)
-        return (params + updates, state), -updates.mean()
-
-    return jax.jit(jax.vmap(lambda *x: jax.lax.scan(step, *x), axis_name="workers"))
 
 
 def train(tx, state, steps):
@@ -32,7 +21,7 @@ def train(tx, state, steps):
     slopes = 1 + 10 * normal((N, steps, SIZE), seed=steps)
     # The workers' gradients also differ lastingly, by as much in both directions.
     slopes += 3 * np.float32([1, -1] * (N // 2))[:, None, None]
-    state, progress = compiled(tx)(state, slopes)
+    state, progress = with_progress(tx)(state, slopes)
     return state, np.asarray(progress).mean(0)
 
 

@@ -15,6 +15,7 @@ from decentral_jax.algorithms._send_less._flat import flat_turns
 from decentral_jax.checkpoints import Checkpoints
 from tests.reference import flat_streaming, for_workers, send_less
 from tests.support.compressors import normal
+from tests.support.progress import with_progress
 from tests.support.streaming_runs import RATE, problem, run
 
 streaming = functools.partial(dj.send_less, streaming=True)
@@ -133,23 +134,13 @@ def fresh(tx, n=4, params=START):
     return workers, workers.replicate((params, tx.init(START)))
 
 
-@functools.cache
-def compiled(tx):
-    def step(carry, grads):
-        params, state = carry
-        updates, state = tx.update(0.01 * grads, state, params)
-        return (params + updates, state), -updates.mean()
-
-    return jax.jit(jax.vmap(lambda *x: jax.lax.scan(step, *x), axis_name="workers"))
-
-
 def train(tx, state, steps):
     """Follows a noisy slope, and returns the state and each step's mean progress."""
     n = len(state[0])
     slopes = 1 + 5 * normal((n, steps, *SHAPE), seed=steps)
     # The workers' gradients also differ lastingly, by as much in both directions.
     slopes += 3 * np.float32([1, -1] * (n // 2))[:, None, None, None]
-    state, progress = compiled(tx)(state, slopes)
+    state, progress = with_progress(tx)(state, slopes)
     return state, np.asarray(progress).mean(0)
 
 
