@@ -207,7 +207,8 @@ def test_another_equinox_model_is_refused(tmp_path):
 
 def test_a_checkpoint_with_unused_arrays_is_never_deleted(tmp_path, caplog):
     workers, ones = on_one_device(2), np.ones((2, 3), np.float32)
-    with Checkpoints(tmp_path, workers) as checkpoints:
+    # With a larger `keep`, the checkpoint would stay for that reason alone.
+    with Checkpoints(tmp_path, workers, keep=1) as checkpoints:
         checkpoints.save(1, collections.namedtuple("Run", "params ema")(ones, ones))
     with Checkpoints(tmp_path, workers, keep=1) as checkpoints:
         found = checkpoints.restore(collections.namedtuple("Run", "params")(ones))
