@@ -228,7 +228,6 @@ def test_equal_models_in_half_precision_stay_equal(topology, shared):
     np.testing.assert_array_equal(found, models)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["vmap", "folded_4"])
 def test_the_evaluated_model_is_the_weighted_mean(layout):
     """Also between averages, and whatever a padding worker holds."""

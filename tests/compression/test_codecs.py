@@ -80,6 +80,14 @@ def test_selected_and_remaining_entries_sum_to_input(shape, ratio, seed):
     assert np.abs(found["TopK"][0]).min() >= np.abs(left).max(initial=0)
 
 
+@pytest.mark.parametrize("codec", [C.random_block, C.random_k])
+def test_all_entries_are_selected_equally_often(codec):
+    """DEF's analysis assumes this. For blocks, it holds because they wrap around."""
+    masks = jax.jit(jax.vmap(codec(4).mask, (0, None)))
+    frequencies = np.mean(masks(jax.random.split(KEY, 4000), jnp.zeros(12)), axis=0)
+    np.testing.assert_allclose(frequencies, 1 / 4, atol=0.03)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("over_keys", [None, 0])
 def test_blocks_are_replaced_under_maps(over_keys):

@@ -57,6 +57,11 @@ def test_weights_loaded_after_init(name, dtype):
     assert_init_takes_only_shapes(registered(name, dtype))
 
 
+def test_weights_loaded_after_init_imply_no_residual():
+    """DEF stores no residual, and evaluates the one that the parameters imply."""
+    assert_init_takes_only_shapes(registered("def_averaged"))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "dtype"),

@@ -37,7 +37,7 @@ def failure_with(fault, checkout, default_run):
     if sound.count(fault["old"]) != 1:
         sys.exit(f"{fault['file']} has changed: adapt the entry {fault['name']}")
     file.write_text(sound.replace(fault["old"], fault["new"]), "utf-8")
-    test = fault.get("test")
+    test = fault["test"]
     failure = test in default_run and first_failure(checkout, "-n0", test)
     failure = failure or first_failure(checkout)
     file.write_text(sound, "utf-8")

@@ -48,7 +48,9 @@ def main():
             for step in 1, 2, 3:
                 checkpoints.save(step, workers.shard(rows + step), data={"epoch": step})
             check(checkpoints.restore(like), 3)
-        assert [Path(name).name for name in files.ls(URL)] == ["2", "3"]
+        # Process 0 removes its lease, which the others may still see.
+        if jax.process_index() == 0:
+            assert [Path(name).name for name in files.ls(URL)] == ["2", "3"]
         print("saved by", jax.process_count())
     else:
         with Checkpoints(URL, workers, keep=2) as checkpoints:

@@ -203,6 +203,17 @@ def test_partial_feedback_weighs_what_remained_after_an_exchange(period):
     np.testing.assert_allclose(found, [[1, 1.5]] * 2, rtol=1e-6)
 
 
+@pytest.mark.parametrize(
+    "options", [{}, {"detach": 0.3}, {"period": 2}, {"feedback": 0.5}], ids=str
+)
+def test_every_entry_is_sent_sooner_or_later(options):
+    tx = dj.error_feedback(C.random_block(4), **options)
+    ones = np.ones((N, 16), np.float32)
+    tx = optax.chain(optax.sgd(0.01), tx)
+    _, _, model = train(LAYOUTS["vmap"], tx, 100, 0 * ones[0], ones, ones)
+    assert (model > 0).all()
+
+
 @pytest.mark.slow
 def test_another_seed_selects_other_entries():
     def sent(seed):

@@ -308,6 +308,12 @@ def test_a_sketch_keeps_inner_products_on_average():
         assert 0.7 < found.std() / (1000 * np.sqrt(3 / k)) < 1.4, k
 
 
+def test_similar_leaves_do_not_cancel_in_a_sketch():
+    x = np.random.default_rng(0).normal(size=(1, 1024)).astype(np.float32)
+    sketch = jax.jit(lambda x: balancing.sketched([x, -x], 256))(x)
+    assert np.sum(np.square(sketch)) == pytest.approx(2 * np.sum(x**2), rel=0.3)
+
+
 @pytest.mark.slow
 def test_sketches_of_a_dense_layers_gradients():
     """All pieces of such a gradient are similar, so their errors must not add up."""
