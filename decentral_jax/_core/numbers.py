@@ -84,7 +84,12 @@ def _safe_sqrt_jvp(primals: tuple, tangents: tuple) -> tuple[jax.Array, jax.Arra
 
 def wide_copy(x: jax.typing.ArrayLike) -> jax.Array:
     """Returns a copy of an array, in its accumulation dtype."""
-    x = wide(x)
+    return copy_beside(wide(x))
+
+
+def copy_beside(x: jax.typing.ArrayLike) -> jax.Array:
+    """Returns a copy of an array, in the same kind of memory."""
+    x = jnp.asarray(x)
     copy = jnp.copy(x)
     if isinstance(copy, Tracer) or copy.sharding.memory_kind == x.sharding.memory_kind:
         return copy

@@ -230,6 +230,21 @@ def test_our_zeros_are_beside_the_parameters(subject, place):
             assert x.devices() == sharding.device_set
 
 
+@pytest.mark.parametrize(
+    "tx",
+    [
+        dj.follow_exchanges(optax.sgd(0.1)),
+        dj.stream_changes(period=4, fragments=2, delay=2, num_steps=40),
+    ],
+    ids=["follow_exchanges", "stream_changes"],
+)
+def test_copies_of_offloaded_parameters_stay_on_the_host(tx):
+    device = jax.sharding.make_single_device_sharding(jax.devices()[1])
+    params = jax.device_put(np.ones((6, 40)), device.with_memory_kind("pinned_host"))
+    copies = [x for x in jax.tree.leaves(tx.init(params)) if x.shape == params.shape]
+    assert {x.sharding.memory_kind for x in copies} == {"pinned_host"}
+
+
 def test_init_needs_no_values_for_zeros():
     donated = jax.device_put(np.ones(3), jax.devices()[1])
     donated.delete()

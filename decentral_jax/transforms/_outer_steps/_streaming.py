@@ -18,6 +18,7 @@ from decentral_jax._core.checks import (
 from decentral_jax._core.numbers import (
     PyTree,
     advance,
+    copy_beside,
     is_narrow,
     rounded_like,
     starting_copy,
@@ -123,7 +124,7 @@ def stream_changes(
     def init_fn(params):
         return first_state(params)._replace(
             residual=jax.tree.map(wide_zeros, params),
-            sent=jax.tree.map(jnp.copy, params) if delay > 1 else (),
+            sent=jax.tree.map(copy_beside, params) if delay > 1 else (),
         )
 
     def update_fn(

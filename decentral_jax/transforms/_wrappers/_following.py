@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from decentral_jax._core.checks import as_transformation, require_params
+from decentral_jax._core.numbers import copy_beside
 from decentral_jax.transforms._base._whole_model import on_whole_model
 
 
@@ -50,7 +51,7 @@ def follow_exchanges(
     inner = on_whole_model(inner)
 
     def init_fn(params):
-        return FollowingState(jax.tree.map(jnp.copy, params), inner.init(params))
+        return FollowingState(jax.tree.map(copy_beside, params), inner.init(params))
 
     def update_fn(updates, state, params=None, **extra_args):
         params = require_params(params, "follow_exchanges")
