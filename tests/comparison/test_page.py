@@ -1,9 +1,12 @@
 """The programs of docs/compare.md print its tables."""
 
+import functools
 import re
 
+import jax
 import pytest
 
+import decentral_jax as dj
 from tests.support.pages import marked, programs
 
 NUMBER = re.compile(r"\d[\d,]*\.?\d*")
@@ -25,13 +28,15 @@ def assert_is_shown(printed, shown):
 
 @pytest.mark.slow
 def test_the_tables(capsys, standard_promotion):
-    names = {}
+    workers = dj.Workers(8, jax.devices()[:1])
+    names = {"on_one_device": functools.partial(dj.compare, workers=workers)}
     tables = {
         marked("compare-nnx"): marked("compare-table"),
         marked("compare-linen"): marked("compare-papers"),
     }
     for program in programs("docs/compare.md"):
-        exec(program, names)
+        # One device computes the same numbers sooner than eight fake ones.
+        exec(program.replace("dj.compare(", "on_one_device("), names)
         printed = capsys.readouterr().out
         if program in tables:
             assert_is_shown(printed, tables.pop(program))

@@ -53,7 +53,7 @@ def test_no_keyword_is_missing():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("call", "arguments", "keywords"), CALLS)
-def test_all_maps_agree(call, arguments, keywords, x64):
+def test_folded_workers_agree_with_vmap(call, arguments, keywords, x64):
     tx = call(*arguments, **keywords)
     if call is dj.d_grab:
         tx = optax.chain(tx, optax.sgd(0.1))
@@ -75,5 +75,5 @@ def test_all_maps_agree(call, arguments, keywords, x64):
 
     expected = train("vmap")
     assert np.abs(expected).max() > 0.01
-    for layout in "shard_map", "folded_4":
-        np.testing.assert_allclose(train(layout), expected, atol=1e-9, err_msg=layout)
+    # Folding uses both the collectives between devices and those inside of one.
+    np.testing.assert_allclose(train("folded_4"), expected, atol=1e-9)

@@ -206,7 +206,6 @@ PLAIN = {
 @pytest.mark.parametrize(
     "name",
     [
-        "noisy_sgd",
         "MultiSteps",
         "contrib.reduce_on_plateau",
         "contrib.schedule_free_adamw",

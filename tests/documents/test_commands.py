@@ -176,7 +176,7 @@ RECIPES = "tests/documents/test_recipes.py::test_"
 COVERED = {
     PARSED: [parses],
     r"python -m decentral_jax check": [
-        "tests/hardware/test_check.py::test_the_whole_check_passes"
+        "tests/hardware/test_check.py::test_the_check_passes_in_two_processes"
     ],
     r"python -m decentral_jax check \S+": [
         "tests/sites/test_store_check.py::test_a_new_folder_passes_and_is_removed"
@@ -202,7 +202,7 @@ COVERED = {
         "tests/sites/test_steering.py::test_a_fork_goes_back_with_other_settings"
     ],
     r"python fine_tuning_sites\.py \S+ --lora --steps \d+": [
-        "tests/documents/test_fine_tuning.py::test_sites_fine_tune_and_continue"
+        "tests/documents/test_fine_tuning.py::test_sites_fine_tune_adapters_and_continue"
     ],
     r"PATH=\S+ bash serve_bucket\.sh \w+ \S+ \d+|source site/bucket\.env": [
         "tests/sites/test_failures.py::test_one_model_on_the_recipes_server"

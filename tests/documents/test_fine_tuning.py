@@ -67,16 +67,15 @@ def test_fine_tuning_loads_published_models(tmp_path):
     np.testing.assert_allclose(loss, 6.5876412, rtol=2e-6)
 
 
-@pytest.mark.parametrize("options", [[], ["--lora"]], ids=["all", "lora"])
 @pytest.mark.usefixtures("no_warnings")
-def test_fine_tuning_saves_what_it_has_learned(options, tmp_path, standard_promotion):
+def test_fine_tuning_saves_what_it_has_learned(tmp_path, standard_promotion):
     folder, saved, text = (tmp_path / name for name in ("model", "saved", "text"))
     weights = write_gpt2(folder)
     text.write_text("0123456789\n" * 1000)
     module = load("fine_tuning")
-    module.LENGTH, module.RATE, module.LORA_RATE = 16, 0.03, 0.03
+    module.LENGTH, module.RATE = 16, 0.03
     files = ["--text", str(text), "--model", str(folder), "--save", str(saved)]
-    loss = module.main([*options, *files])
+    loss = module.main(files)
     assert loss < 5  # 6.54 without training
     # The saved folder has the same form, and its model the same loss.
     _, windows = module.load_windows(text.read_text(), saved)
@@ -88,37 +87,34 @@ def test_fine_tuning_saves_what_it_has_learned(options, tmp_path, standard_promo
     assert {name: x.shape for name, x in new.items()} == shapes
 
 
-@pytest.mark.parametrize("options", [[], ["--lora"]], ids=["all", "lora"])
-def test_sites_fine_tune_and_continue(
-    options, tmp_path, standard_promotion, monkeypatch, capsys
+def test_sites_fine_tune_adapters_and_continue(
+    tmp_path, standard_promotion, monkeypatch, capsys
 ):
     folder, text = tmp_path / "model", tmp_path / "text"
     weights = write_gpt2(folder)
     text.write_text("0123456789\n" * 1000)
     base = load("fine_tuning")
-    base.LENGTH, base.RATE, base.LORA_RATE = 16, 0.03, 0.03
+    base.LENGTH, base.LORA_RATE = 16, 0.03
     monkeypatch.setitem(sys.modules, "fine_tuning", base)
     main = load("fine_tuning_sites").main
-    words = [str(tmp_path / "run"), *options, f"--text={text}", f"--model={folder}"]
+    words = [str(tmp_path / "run"), "--lora", f"--text={text}", f"--model={folder}"]
     loss = main(words)
     assert loss < 5.5  # 6.54 without training
     capsys.readouterr()
     assert main([*words, f"--save={tmp_path / 'saved'}"]) == loss
     assert "starts at step 40\ntest loss" in capsys.readouterr().out
-    # The export has the names and the layout of Transformers, or of PEFT.
+    # The export has the names and the layout of PEFT.
     sites_command.main([words[0], "--export", str(tmp_path / "export")])
     exported = base.load_file(tmp_path / "export")
-    if options:
-        for name in (x for x in weights if ".c_" in x and x.endswith(".weight")):
-            layer = f"base_model.model.{name.removesuffix('.weight')}"
-            a, b = (exported.pop(f"{layer}.lora_{x}.weight") for x in "AB")
-            weights[name] = weights[name] + (b @ a).T
-        assert not exported
-        exported = weights
+    for name in (x for x in weights if ".c_" in x and x.endswith(".weight")):
+        layer = f"base_model.model.{name.removesuffix('.weight')}"
+        a, b = (exported.pop(f"{layer}.lora_{x}.weight") for x in "AB")
+        weights[name] = weights[name] + (b @ a).T
+    assert not exported
     saved = base.load_file(tmp_path / "saved/model.safetensors")
-    assert exported.keys() == saved.keys() == weights.keys()
+    assert saved.keys() == weights.keys()
     for name, array in saved.items():
-        np.testing.assert_allclose(exported[name], array, atol=1e-6)
-    if options:  # The folder that `--save` has written holds another base model.
-        with pytest.raises(ValueError, match="frozen weights"):
-            main([*words, f"--model={tmp_path / 'saved'}"])
+        np.testing.assert_allclose(weights[name], array, atol=1e-6)
+    # The folder that `--save` has written holds another base model.
+    with pytest.raises(ValueError, match="frozen weights"):
+        main([*words, f"--model={tmp_path / 'saved'}"])

@@ -16,10 +16,10 @@ PAGES = "docs/quickstart.md", "docs/papers/d_grab.md"
 @pytest.mark.parametrize("page", PAGES)
 def test_two_processes_end_where_one_does(page, capfd, monkeypatch, repository_on_path):
     monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")
-    # The quickstart prints accuracies, so its last losses are printed here.
+    # The quickstart prints accuracies, so its last loss is printed here.
     is_quickstart = "quickstart" in page
     end = "print(f'{workers.gather(loss).mean():.2f}')\n" if is_quickstart else ""
-    program = "".join(block + end for block in programs(page)).replace(":.2f", ":.5f")
+    program = (programs(page)[0] + end).replace(":.2f", ":.5f")
     results = []
     for processes in 1, 2:
         code = launch.run(python_command(program), processes=processes)

@@ -33,7 +33,7 @@ def test_programs_on_pages_run(page, standard_promotion, capsys):
     """In their order, as a reader would, and they print the numbers in comments."""
     names: dict = {}
     for program in programs(page):
-        if page == "docs/papers/detag.md":  # It trains seven times.
+        if page.startswith("docs/papers/"):  # They train up to seven times.
             program = on_one_device(program)
         exec(compile(program, page, "exec"), names)
         printed = capsys.readouterr().out.splitlines()

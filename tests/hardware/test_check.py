@@ -59,11 +59,31 @@ def test_our_options_are_timed_beside_those_of_xla(monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_whole_check_passes(monkeypatch):
-    monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")  # for optax.adam
+def test_all_families_pass(monkeypatch, capsys, standard_promotion):
+    monkeypatch.setattr(speed, "report", lambda workers: [])
+    assert main(["check"]) == 0
+    assert capsys.readouterr().out.count(" ok ") == len([*results.families(8)])
+
+
+THREE_FAMILIES = """
+import sys
+from decentral_jax.__main__ import main
+from decentral_jax._hardware import results
+
+families = results.families
+results.families = lambda n: [
+    x for x in families(n) if x[0] in ("DeTAG", "error feedback", "hubs")
+]
+sys.exit(main(["check"]))
+"""
+
+
+@pytest.mark.slow
+def test_the_check_passes_in_two_processes(tmp_path):
+    (tmp_path / "check.py").write_text(THREE_FAMILIES)
     launch = "-m", "decentral_jax.launch", "--processes", "2"
-    words = [sys.executable, *launch, "-m", "decentral_jax", "check"]
+    words = [sys.executable, *launch, tmp_path / "check.py"]
     done = subprocess.run(words, capture_output=True, text=True, timeout=LONGEST_WAIT)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.count(" ok ") == len([*results.families(4)])
+    assert done.stdout.count(" ok ") == 3
     assert done.stdout.count("as in plain JAX") == done.stdout.count("overlap: ") == 1

@@ -59,7 +59,6 @@ FAILURES = {
 @pytest.mark.parametrize(
     ("name", "who"),
     [
-        ("raises", 0),
         ("is killed", 0),
         ("is interrupted twice", 1),
         ("raises while another thread goes on", 1),

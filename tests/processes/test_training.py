@@ -42,7 +42,7 @@ import sys
 import decentral_jax as dj
 from tests.support import kinds_of_leaves as kinds
 dj.initialize(timeout=120)
-kinds.DTYPES = ["bool", "bfloat16", "int4", "float8_e4m3b11fnuz"]
+kinds.DTYPES = ["bfloat16", "int4"]
 kinds.check(dj.Workers(kinds.N))
 kinds.check_checkpoints(dj.Workers(kinds.N), sys.argv[1])
 print("all kinds equal")

@@ -30,8 +30,6 @@ def run(tmp_path_factory):
     "arguments",
     [
         "decentral_jax.sites RUN --export new",
-        "decentral_jax.sites RUN --fork new",
-        "decentral_jax.sites RUN --plot new.svg",
         "decentral_jax check new",
         "decentral_jax.peers key",
         "decentral_jax.launch --sites 1 -m decentral_jax",

@@ -30,7 +30,9 @@ def results(output):
 
 def test_three_sites_go_back_as_the_manual_says(tmp_path, monkeypatch):
     monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")  # for the schedule
-    shutil.copy(RECIPES / "train_site.py", tmp_path)
+    program = (RECIPES / "train_site.py").read_text()
+    shorter = program.replace("STEPS = 3000", "STEPS = 1300")
+    (tmp_path / "train_site.py").write_text(shorter)
 
     def run(command):
         words = [sys.executable, *shlex.split(command.removeprefix("python "))]
@@ -48,7 +50,7 @@ def test_three_sites_go_back_as_the_manual_says(tmp_path, monkeypatch):
         first, second, third = (float(x.split()[-1]) for x in printed.splitlines())
         assert first == second == third < 0.5  # from 2.3
     step = int(re.findall(r"step-1000 \(step (\d+)\)", listed)[0])
-    assert 1000 <= step < 2000
+    assert 1000 <= step < 1300
     assert f"has begun at step {step}:" in forked
     assert "the run has reached its num_steps" in run("-m decentral_jax.sites second")
 

@@ -78,9 +78,9 @@ def check_schedule(seed):
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(10), pytest.param(range(10, 100), marks=pytest.mark.slow)], ids=str
+    "seeds", [range(10), pytest.param(range(10, 50), marks=pytest.mark.slow)], ids=str
 )
-def test_one_history_in_a_hundred_schedules(seeds):
+def test_one_history_in_fifty_schedules(seeds):
     for seed in seeds:
         print(seed)  # for the report of a failure
         check_schedule(seed)

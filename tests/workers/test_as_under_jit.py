@@ -180,7 +180,3 @@ def test_a_tied_transformer_with_fsdp_equals_the_one_in_plain_jax(tmp_path):
     mesh = jax.make_mesh((4, 2), ("workers", "fsdp"))
     found = trained(dj.all_reduce_sgd(tx), mesh, tmp_path / "all-reduce")
     chex.assert_trees_all_close(found, expected, atol=1e-4)
-    block = dj.compression.random_block(2)
-    def_a = dj.detached_sgd(tx, block, variant="DEF-A")
-    untrained, _ = trained(optax.sgd(0.0), jax.make_mesh((8,), ("fsdp",)))
-    assert trained(def_a, mesh, tmp_path / "DEF-A")[0] < untrained

@@ -193,10 +193,9 @@ def test_a_mesh_axis_inside_a_vmap_axis():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_devices", [2, 1])
-def test_kinds_of_leaves(tmp_path, num_devices):
+def test_kinds_of_leaves(tmp_path):
     """`tests/processes/test_training.py` has them on four devices."""
-    workers = dj.Workers(kinds_of_leaves.N, devices=jax.devices()[:num_devices])
+    workers = dj.Workers(kinds_of_leaves.N, devices=jax.devices()[:2])
     kinds_of_leaves.check(workers)
     kinds_of_leaves.check_checkpoints(workers, tmp_path)
 

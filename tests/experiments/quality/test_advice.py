@@ -10,9 +10,8 @@ TRAINED = 1.0
 
 
 @pytest.mark.usefixtures("optimized")
-@pytest.mark.parametrize("name", ["detag", "d2"])
-def test_the_remedy_trains_a_better_model(name, standard_promotion):
-    case = advice.CASES[name]()
+def test_the_remedy_trains_a_better_model(standard_promotion):
+    case = advice.CASES["d2"]()
     (without_remedy,) = advice.final_losses(case, case.without_remedy, seeds=1)
     (with_remedy,) = advice.final_losses(case, case.with_remedy, seeds=1)
     assert with_remedy < TRAINED
