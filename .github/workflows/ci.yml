@@ -37,7 +37,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [slow_oldest, race, trainers]
+        step: [slow_oldest, race, browser, trainers]
     steps:
       - uses: actions/checkout@v6
       - uses: mamba-org/setup-micromamba@v2

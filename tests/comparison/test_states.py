@@ -215,7 +215,7 @@ FORMS = [
     pytest.param(a_key_and_a_counter_before_a_train_state, marks=pytest.mark.slow),
     pytest.param(the_carry_of_a_scan, marks=pytest.mark.slow),
     pytest.param(nnx_in_place, marks=pytest.mark.slow),
-    nnx_with_further_objects,
+    pytest.param(nnx_with_further_objects, marks=pytest.mark.slow),
     pytest.param(nnx_under_jax_jit, marks=pytest.mark.slow),
     pytest.param(a_mutable_array, marks=pytest.mark.slow),
 ]

@@ -260,6 +260,7 @@ def test_extra_arguments_are_accepted_and_passed_on(algorithm):
     assert passed_on == [2.5]
 
 
+@pytest.mark.slow
 def test_worker_axes_may_have_other_names(algorithm):
     """An axis name that is not passed on would be unbound and raise an error."""
     sizes = named(algorithm.shape).values()

@@ -174,6 +174,7 @@ def test_a_model_axis_keeps_the_types_of_a_larger_model(subject, has_biases):
     assert [(x.shape, x.dtype) for x in new] == [(x.shape, x.dtype) for x in params]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("subject", "parts"),
     [("detag_default", 3), ("def_a_block", 3), ("mll_sgd", 1), ("d_grab", 1)],

@@ -213,6 +213,7 @@ def test_small_leaves_of_many_workers_are_not_copied(
     assert small < large + 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leaves", [2, 20])
 def test_small_leaves_of_many_workers_share_their_messages(leaves):
     ring, workers = dj.topology.ring(800), dj.Workers(800)

@@ -39,6 +39,7 @@ def pruning_sgd(calls):
     return optax.GradientTransformation(init, update)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

@@ -18,18 +18,24 @@ FIXED = {
     "ef21": "pmap",
     "powersgd": "folded_2",
 }
+# The beginnings of the names of the papers' algorithms.
+PAPERS = "detag", "def", "apam", "mll_sgd"
 
 
 def cases():
     """The central algorithms run in all layouts, which the others take in turns."""
     for number, (name, algorithm) in enumerate(ALGORITHMS.items()):
         if name in CENTRAL:
-            yield from ((name, layout) for layout in COMPARED_LAYOUTS)
+            layouts = COMPARED_LAYOUTS
         elif algorithm.variant:
-            yield name, "folded_2"
+            layouts = ["folded_2"]
         else:
             in_turn = COMPARED_LAYOUTS[number % len(COMPARED_LAYOUTS)]
-            yield name, FIXED.get(name, in_turn)
+            layouts = [FIXED.get(name, in_turn)]
+        is_further_form = algorithm.variant or name.startswith("send_less_")
+        is_slow = is_further_form and not name.startswith((*PAPERS, *FIXED))
+        for layout in layouts:
+            yield pytest.param(name, layout, marks=[pytest.mark.slow] * is_slow)
 
 
 @pytest.mark.parametrize(("name", "layout"), list(cases()))

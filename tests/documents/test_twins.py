@@ -12,6 +12,7 @@ from tests.support.paths import ROOT
 from tests.support.subjects import as_tree, as_vectors
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.usefixtures("x64", "standard_promotion"),
     pytest.mark.parametrize("layout", ["vmap", "shard_map"]),
 ]

@@ -48,6 +48,7 @@ def rewritten_after_a_check(fn, *shapes):
     return jax.jit(functools.partial(run_program, program)).trace(args)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CONVOLUTIONS)
 def test_convolutions(name):
     images, kernel, options = CONVOLUTIONS[name]

@@ -69,6 +69,7 @@ def test_the_default_form_chooses_what_the_reference_does(topology, given):
     assert quietest_mixing(topology, *given) == pytest.approx(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", GRAPHS, ids=str)
 def test_the_default_form_converges_at_nearly_the_limit_of_one_worker(topology):
     path = path_of(dj.detag(1.9, topology), topology.num_workers, 3000)
