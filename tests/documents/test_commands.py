@@ -181,8 +181,11 @@ COVERED = {
     r"python -m decentral_jax check \S+": [
         "tests/sites/test_store_check.py::test_a_new_folder_passes_and_is_removed"
     ],
-    r"python -m decentral_jax\.launch": [f"{RECIPES}launch"],
-    r"python -m decentral_jax\.launch .*": [launches, f"{RECIPES}launch"],
+    r"python -m decentral_jax\.launch": [f"{RECIPES}one_worker_per_machine"],
+    r"python -m decentral_jax\.launch .*": [
+        launches,
+        f"{RECIPES}one_worker_per_machine",
+    ],
     r"python -m decentral_jax\.peers key": [
         "tests/peers/test_key.py::test_the_command_prints_new_keys"
     ],
