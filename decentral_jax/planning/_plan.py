@@ -21,6 +21,9 @@ from decentral_jax.transforms._base._local_optimizer import OptimizerLike
 
 ALL_REDUCE = "all-reduce"
 ALONE = "one machine"
+KEEP_THE_OPTIMIZER = (
+    "Keep the all-reduce's optimizer, and stretch its schedule over the row's steps:"
+)
 # The errors by which an algorithm refuses parameters or an optimizer.
 REFUSALS = TypeError, ValueError, OverflowError
 
@@ -106,7 +109,7 @@ class Plan(Sequence[PlannedStep]):
         lines += [f"Left out: {name}\n  Reason: {why}" for name, why in self.left_out]
         lines += filter(None, (self.note, self.doubt))
         if self.recipe:
-            lines.append("Keep the all-reduce's optimizer, with all its settings:")
+            lines.append(KEEP_THE_OPTIMIZER)
             lines.append(f"tx = {self.recipe}")
         elif self.to_loss:
             lines.append("Train on one machine.")
