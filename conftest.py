@@ -11,6 +11,7 @@ Compiled programs are kept in `.pytest_cache`, for other tests and for later run
 """
 
 import gc
+import importlib.metadata
 import os
 import signal
 import sys
@@ -24,12 +25,14 @@ if "--xla_backend_optimization_level" not in xla_flags:
         # Dividing a program among threads adds work, and the cores are busy anyway.
         " --xla_cpu_parallel_codegen_split_count=1"
         # XLA's older code generators compile faster: three times as fast in JAX 0.10.
-        # Later versions use them only for small loops, so all loops count as small.
         # Versions that lack one of these extra options ignore it.
         " --xla_backend_extra_options="
-        "xla_cpu_disable_new_fusion_emitters=true,xla_cpu_disable_tiled_emitter=true,"
-        "xla_cpu_small_while_loop_byte_threshold=1000000000"
+        "xla_cpu_disable_new_fusion_emitters=true,xla_cpu_disable_tiled_emitter=true"
     )
+    # Later versions use those generators only for small loops, so all count as small.
+    # JAX 0.10 cannot compile some loops that way.
+    if not importlib.metadata.version("jax").startswith("0.10."):
+        xla_flags += ",xla_cpu_small_while_loop_byte_threshold=1000000000"
 # XLA obeys the last of equal flags.
 os.environ["XLA_FLAGS"] = f"{xla_flags} --xla_force_host_platform_device_count=8"
 os.environ["JAX_NUMPY_DTYPE_PROMOTION"] = "strict"
