@@ -229,6 +229,8 @@ def test_our_zeros_are_beside_the_parameters(subject, place):
             assert x.committed
         if getattr(x, "shape", ())[-2:] == (6, 40):
             assert x.devices() == sharding.device_set
+        if getattr(x, "shape", ()) == (6, 40):
+            assert x.sharding.memory_kind == sharding.memory_kind
 
 
 @pytest.mark.parametrize(
