@@ -105,7 +105,7 @@ def test_a_leaf_adds_few_equations_to_a_compressed_exchange():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "devices"), [("detag_default", 1), ("def_a_block", 1)]
+    ("name", "devices"), [("detag_default", 8), ("def_a_block", 1)]
 )
 def test_leaves_alike_take_the_same_steps_as_one_by_one(name, devices, monkeypatch):
     algorithm = ALGORITHMS[name]

@@ -18,18 +18,15 @@ METRICS = {
     "image_classifier": (0.96, 1.0),
     "image_classifier_linen": (0.96, 1.0),
     "ordered_examples": (0.93, 1.0),
-    # In their short runs. The frequencies of characters give 3.2.
-    "character_model": (0.0, 2.8),
-    "language_model": (0.0, 2.8),
+    "character_model": (0.0, 2.2),  # the frequencies of pairs give 2.32
+    "language_model": (0.0, 2.0),
     "asynchronous_ray": (0.85, 1.0),
 }
 
-# Other values for the constants of programs that would take a minute.
-SHORTER = {
-    "character_model": {"STEPS": 50, "LAYERS": 1},
-    "language_model": {"STEPS": 30, "WIDTH": 64, "LAYERS": 2, "DEVICES": 2},
-    "sweep": {"SEEDS": range(2)},
-}
+# Other values for the programs' constants.
+SETTINGS = {"language_model": {"DEVICES": 2}, "sweep": {"SEEDS": range(2)}}
+# These compute longer than they compile.
+OPTIMIZED = "character_model", "language_model"
 
 # Optional packages of single programs.
 NEEDS = {"ordered_examples": "grain"}
@@ -39,12 +36,14 @@ NEEDS = {"ordered_examples": "grain"}
 @pytest.mark.slow
 @pytest.mark.filterwarnings(r"ignore:os\.fork:RuntimeWarning")
 @pytest.mark.parametrize("name", METRICS)
-def test_flax_example_learns(name, standard_promotion):
+def test_flax_example_learns(name, standard_promotion, request):
+    if name in OPTIMIZED:
+        request.getfixturevalue("optimized")
     if name in NEEDS:
         pytest.importorskip(NEEDS[name])
     low, high = METRICS[name]
     module = load(name)
-    vars(module).update(SHORTER.get(name, {}))
+    vars(module).update(SETTINGS.get(name, {}))
     assert low < module.main() <= high
 
 
