@@ -22,6 +22,13 @@ FIXED = {
 PAPERS = "detag", "def", "apam", "mll_sgd"
 
 
+def is_in_default_tier(name):
+    """That tier has every form of the papers' algorithms, and one form of each other."""
+    if name.startswith(PAPERS) or name in FIXED:
+        return True
+    return not (ALGORITHMS[name].variant or name.startswith("send_less_"))
+
+
 def cases():
     """The central algorithms run in all layouts, which the others take in turns."""
     for number, (name, algorithm) in enumerate(ALGORITHMS.items()):
@@ -32,10 +39,9 @@ def cases():
         else:
             in_turn = COMPARED_LAYOUTS[number % len(COMPARED_LAYOUTS)]
             layouts = [FIXED.get(name, in_turn)]
-        is_further_form = algorithm.variant or name.startswith("send_less_")
-        is_slow = is_further_form and not name.startswith((*PAPERS, *FIXED))
+        marks = [] if is_in_default_tier(name) else [pytest.mark.slow]
         for layout in layouts:
-            yield pytest.param(name, layout, marks=[pytest.mark.slow] * is_slow)
+            yield pytest.param(name, layout, marks=marks)
 
 
 @pytest.mark.parametrize(("name", "layout"), list(cases()))

@@ -24,7 +24,10 @@ METRICS = {
 }
 
 # Other values for the programs' constants.
-SETTINGS = {"language_model": {"DEVICES": 2}, "sweep": {"SEEDS": range(2)}}
+SETTINGS = {
+    "language_model": {"DEVICES": 2, "LAYERS": 2, "WIDTH": 64},
+    "sweep": {"SEEDS": range(2)},
+}
 # These compute longer than they compile.
 OPTIMIZED = "character_model", "language_model"
 

@@ -13,8 +13,11 @@ STEPS = 6
 HUBS = {"hub": 4, "worker": 2}
 SGD = optax.sgd(0.05, momentum=0.9)
 RATES = [[0.4, 0.8]] * 4
+BLOCKS = dj.compression.random_block(4)
 # Each with the shape of its workers. APAM's trace repeats in the last step.
 PAPERS = {
+    "detag": (dj.detag(SGD, dj.topology.ring(8)), 8),
+    "def_a": (dj.detached_sgd(0.05, BLOCKS, variant="DEF-A"), 8),
     "d_grab": (optax.chain(dj.d_grab(4, 8), SGD), 8),
     "apam": (dj.apam(0.01, dj.traces.from_speeds([3] * 7 + [1], STEPS - 1)), 8),
     "mll_sgd": (dj.mll_sgd(SGD, dj.topology.ring(4), tau=2, q=2, rates=RATES), HUBS),

@@ -35,6 +35,8 @@ def trained(paper, way, layout):
 @pytest.mark.parametrize(
     ("paper", "layout"),
     [
+        ("detag", "one_device"),
+        ("def_a", "folded_2"),
         ("d_grab", "folded_2"),
         ("apam", "one_device"),
         ("mll_sgd", "vmap"),
