@@ -207,6 +207,13 @@ def test_the_users_flags_and_split_models_keep_their_schedule(monkeypatch):
     assert on_gpus().compiler_options[passes] == expected
 
 
+ONE_MORE_COPY = pytest.mark.xfail(
+    jax.__version_info__ < (0, 11),
+    reason="this XLA needs 43.5 GB, as docs/large_models.md says",
+    raises=AssertionError,
+)
+
+
 @pytest.mark.parametrize(
     ("call", "worker_adamw", "gigabytes"),
     [
@@ -214,7 +221,7 @@ def test_the_users_flags_and_split_models_keep_their_schedule(monkeypatch):
         ("D-GraB", False, 40),
         ("DeTAG", False, 40),
         ("send_less-30", False, 56),
-        ("send_less-200", True, 40),
+        pytest.param("send_less-200", True, 40, marks=ONE_MORE_COPY),
     ],
 )
 def test_llama_with_8_billion_parameters_fits(call, worker_adamw, gigabytes):
