@@ -45,7 +45,7 @@ ADVICE = [
         "send_less-30",
     ),
     (
-        "Bytes are so scarce that the planner names this ratio.",
+        "The network is so slow that the planner names this ratio.",
         "[`dj.send_less(optimizer, ratio=200)`](slow_networks.md#pick-a-ratio)",
         "send_less-200",
     ),

@@ -115,7 +115,8 @@ def describe(times: Sequence[Time], steps: int) -> list[str]:
         lines.append(f"A longer run may show that {' or '.join(unknown)} is faster.")
     how = "" if best.rate is None else f", at the learning rate {best.rate:g}"
     if not best.reached and best.steps is not None:
-        how += f", for about {_digits(best.steps, 2)} steps"
+        needed = _digits(best.steps, 2)
+        how += f", with your schedule stretched over about {needed} steps"
     return [*lines, f"Take {best.method}{how}:", f"tx = {best.call}"]
 
 
