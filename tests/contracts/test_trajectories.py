@@ -23,7 +23,7 @@ PAPERS = "detag", "def", "apam", "mll_sgd"
 
 
 def is_in_default_tier(name):
-    """That tier has every form of the papers' algorithms, and one form of each other."""
+    """That tier has all forms of the papers' algorithms, and one of each other."""
     if name.startswith(PAPERS) or name in FIXED:
         return True
     return not (ALGORITHMS[name].variant or name.startswith("send_less_"))
