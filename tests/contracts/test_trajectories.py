@@ -23,7 +23,7 @@ PAPERS = "detag", "def", "apam", "mll_sgd"
 
 
 def is_in_default_tier(name):
-    """That tier has all forms of the papers' algorithms, and one of each other."""
+    """It has the papers' algorithms in all forms, and the others in their main form."""
     if name.startswith(PAPERS) or name in FIXED:
         return True
     return not (ALGORITHMS[name].variant or name.startswith("send_less_"))
