@@ -93,7 +93,7 @@ def _find_files(encoder: str) -> list[Path]:
     if not folder.is_dir():
         hub = _import("huggingface_hub")
         try:
-            folder = Path(hub.snapshot_download(encoder, allow_patterns=list(FILES)))
+            return [Path(hub.hf_hub_download(encoder, name)) for name in FILES]
         except Exception as error:  # the types depend on the version of the client
             reason = printable(str(error).strip().partition("\n")[0])
             raise UsageError(

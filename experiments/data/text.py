@@ -118,6 +118,12 @@ def wikitext2_characters(data_dir: str | Path, vocabulary: int) -> Text:
     return _tokenize(list(train), list(_wikitext2(data_dir, "test")), vocabulary)
 
 
+def wikitext2_articles(data_dir: str | Path) -> list[str]:
+    """Returns the articles of the test text of "wikitext2", without their titles."""
+    title = re.compile(r"^ *\n *= [^=\n]+ = *\n *\n", re.MULTILINE)
+    return title.split(_wikitext2(data_dir, "test").replace(_UNKNOWN, ""))[1:]
+
+
 def shakespeare_subwords(data_dir: str | Path, vocabulary: int) -> Text:
     """Returns the text "shakespeare" in a byte-pair encoding of its training part.
 

@@ -1,9 +1,13 @@
-"""The small linen models of the suite. Each maps a batch to its mean loss."""
+"""The linen models of the suite. Each maps a batch to its mean loss."""
+
+from collections.abc import Callable
 
 import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import optax
+
+from experiments.data import bert
 
 cross_entropy = optax.softmax_cross_entropy_with_integer_labels
 
@@ -99,3 +103,24 @@ class Classifier(nn.Module):
         for _ in range(2):
             x = nn.relu(nn.Dense(self.width)(x))
         return cross_entropy(nn.Dense(10)(x), labels).mean()
+
+
+class FineTuned(nn.Module):
+    """A pretrained BERT, of which all weights are trained, with a new last layer."""
+
+    pretrained: Callable[[], bert.Bert]  # a function, because a module must be hashable
+    classes: int
+
+    @nn.compact
+    def __call__(self, batch: tuple[jax.Array, jax.Array], train: bool) -> jax.Array:
+        """Returns the cross-entropy of windows of tokens `[batch, length]`."""
+        tokens, labels = batch
+        start = self.pretrained()
+        model = start._replace(
+            embeddings=self.param("embeddings", lambda _: start.embeddings),
+            layers=self.param("layers", lambda _: start.layers),
+        )
+        lengths = jnp.full(len(tokens), tokens.shape[1])
+        states = bert.hidden_states(model, tokens, jnp.zeros_like(tokens), lengths)
+        head = nn.Dense(self.classes, kernel_init=nn.initializers.normal(0.02))
+        return cross_entropy(head(states.mean(1)), labels).mean()

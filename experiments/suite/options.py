@@ -8,6 +8,7 @@ from experiments import settings
 from experiments.errors import UsageError
 
 TaskName = Literal["transformer", "ResNet", "Dirichlet", "LSTM", "VAE"]
+OtherTaskName = Literal["ResNet-GroupNorm", "fine-tuning"]
 OptimizerName = Literal["AdamW", "SGD", "Muon", "Lion", "AdaBelief", "Adafactor"]
 
 
@@ -19,8 +20,9 @@ class Suite(settings.RunOptions):
     """Number of seeds; each seed sets the initial model and the order of the data."""
     data_dir: Path | None = None
     """Folder with MNIST, CIFAR-10, Tiny Shakespeare, and WikiText-2."""
-    tasks: tuple[Literal[TaskName, "ResNet-GroupNorm"], ...] = get_args(TaskName)
-    """The tasks to train. The ResNet with group normalization is only a control."""
+    tasks: tuple[Literal[TaskName, OtherTaskName], ...] = get_args(TaskName)
+    """The tasks to train. The ResNet with group normalization is only a control.
+    The fine-tuning downloads a model, and is tuned for four workers and 80 steps."""
     optimizers: tuple[OptimizerName, ...] = get_args(OptimizerName)
     """The optimizers. Each trains those of the tasks for which its rate is tuned."""
     calls: tuple[str, ...] = ("DeTAG", "send_less-30")
@@ -28,7 +30,7 @@ class Suite(settings.RunOptions):
     worker and an all-reduce always run."""
     factors: tuple[float, ...] = (0.25, 1.0)
     """The learning rates, as multiples of the all-reduce's tuned one."""
-    workers: Literal[8, 32] = 8
+    workers: Literal[2, 4, 8, 32] = 8
     """Number of workers."""
     steps: tuple[int, ...] = (400,)
     """Lengths of the runs, each a multiple of 40."""

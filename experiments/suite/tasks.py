@@ -1,4 +1,4 @@
-"""The five tasks: their data, and the settings that an all-reduce trains them with."""
+"""The tasks: their data, and the settings that an all-reduce trains them with."""
 
 import dataclasses
 import functools
@@ -11,7 +11,7 @@ import jax
 import numpy as np
 import optax
 
-from experiments.data import images, text
+from experiments.data import encoders, images, text
 from experiments.suite import models
 from experiments.suite.optimizers import ADAMW_DECAY
 
@@ -21,6 +21,7 @@ CONTEXT = 16
 LATENTS = 16
 HELD_OUT = 2048  # examples, at most
 DIRICHLET_ALPHA = 0.1
+ENCODER = "sentence-transformers/paraphrase-MiniLM-L3-v2"  # 17 million parameters
 EPOCHS = 8  # of the runs in which D-GraB competes
 
 
@@ -32,7 +33,8 @@ class Task:
     train: Batch
     test: Batch
     batch_size: int  # per worker
-    # For each of its optimizers, the rate that is best for eight workers and `steps`.
+    # For each of its optimizers, the rate that is best for `steps` and eight workers.
+    # The fine-tuning has that of four.
     rates: Mapping[str, float]
     # From the peak learning rate and the number of steps.
     schedule: Callable[[float, int], optax.Schedule]
@@ -229,6 +231,28 @@ def dirichlet(data_dir: Path) -> Task:
     )
 
 
+def fine_tuning(data_dir: Path) -> Task:
+    """Tells from which article of WikiText-2 a few words are."""
+    encoder = encoders.load(ENCODER)
+    encoder.tokenizer.no_truncation()
+    articles = encoder.tokenizer.encode_batch(text.wikitext2_articles(data_dir))
+    windows = [_windows(np.array(x.ids, np.int32))[:, 1:] for x in articles]
+    labels = np.repeat(np.arange(len(windows), dtype=np.int32), [*map(len, windows)])
+    examples = np.concatenate(windows), labels
+    rows = np.random.default_rng(0).permutation(len(labels))
+    return Task(
+        models.FineTuned(lambda: encoder.model, classes=len(articles)),
+        take(examples, rows[HELD_OUT:]),
+        take(examples, rows[:HELD_OUT]),
+        batch_size=4,
+        rates={"AdamW": 0.0008},
+        schedule=cosine,
+        adamw={"weight_decay": 0.01},
+        clips=True,
+        steps=80,
+    )
+
+
 TASKS = {
     "transformer": transformer,
     "ResNet": resnet,
@@ -236,6 +260,7 @@ TASKS = {
     "LSTM": lstm,
     "VAE": vae,
     "ResNet-GroupNorm": resnet_with_group_norm,
+    "fine-tuning": fine_tuning,
 }
 # The constants of the calls were chosen on these tasks, with these optimizers.
 SEEN_TASKS = "transformer", "LSTM", "VAE"

@@ -207,12 +207,12 @@ def test_missing_package(monkeypatch, module):
 
 
 def test_names_are_downloaded(model, monkeypatch):
-    def download(name, allow_patterns):
+    def download(name, file):
         if name != "owner/tiny":
             raise OSError("not found\nand more lines")
-        return str(model)
+        return str(model / file)
 
-    monkeypatch.setattr(huggingface_hub, "snapshot_download", download)
+    monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
     assert encoders.load("owner/tiny").digest == encoders.load(str(model)).digest
     with pytest.raises(UsageError, match=r"downloaded \(OSError: not found\): pass"):
         encoders.load("owner/other")
