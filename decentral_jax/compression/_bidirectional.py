@@ -1,6 +1,7 @@
 """Bidirectional compression: compressing both the updates and their mean."""
 
 import dataclasses
+import functools
 import math
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, ClassVar
@@ -28,7 +29,7 @@ MIN_PART_BYTES = 4 * 4096
 # With `balance`, the joined leaves get scales of their own if one of them is at least
 # this many times smaller than the largest one.
 IMBALANCE = 8
-# The mean of a balanced leaf is shrunk if it exceeds the leaf's size so many times.
+# A balanced leaf is shrunk if compression makes it so many times larger.
 LARGEST_EXCESS = 1.25
 # From rows of so many bytes on, a CPU compresses one after another, which then share
 # their temporary arrays.
@@ -88,18 +89,26 @@ class Bidirectional:
         """Returns what this worker has sent, and the mean, for stacks that may join."""
         small = _SmallLeaves(stacks, exchange.size)
         if not small.are_joined:
-            return self._average_parts(key, stacks, (), exchange)[:2]
+            return self._average_parts(key, stacks, lambda _: (), exchange)[:2]
         if self.balance:
             stacks, restore = _balanced(stacks, small, self.codec, exchange)
-            return restore(*self._average_parts(key, stacks, (), exchange)[:2])
+            report = functools.partial(_sent_sizes, small)
+            return restore(*self._average_parts(key, stacks, report, exchange))
         flags, with_zeros = _nonzero_flags(stacks, small)
-        own, means, flags = self._average_parts(key, stacks, flags, exchange)
+        own, means, flags = self._average_parts(key, stacks, lambda _: flags, exchange)
         return with_zeros(own, flags), with_zeros(means, flags)
 
     def _average_parts(
-        self, key: jax.Array, stacks: Leaves, flags: PyTree, exchange: Exchange
+        self,
+        key: jax.Array,
+        stacks: Leaves,
+        report: Callable[[Leaves], PyTree],
+        exchange: Exchange,
     ) -> tuple[Leaves, Leaves, PyTree]:
-        """Performs the two exchanges. The second one also gathers some flags."""
+        """Performs the two exchanges.
+
+        The second one also gathers the `report` of what a worker sent in the first.
+        """
         n, me = exchange.size, exchange.index
         are_large = [not is_small(_first(x), n) for x in stacks]
         arrays, split = joined_except(stacks, are_large)
@@ -128,6 +137,11 @@ class Bidirectional:
             pairs = zip(decoded(self.codec, payloads), rows, strict=True)
             return [jnp.where(mine, own_row(x), y) for y, x in pairs]
 
+        def stacks_of(rows):
+            pairs = zip(cut(rows), arrays, strict=True)
+            whole = [y.reshape(-1)[: x.size].reshape(x.shape) for y, x in pairs]
+            return split(whole)
+
         # Send each row to the worker that is responsible for it.
         payloads = [
             _each_row(self.codec.compress, jax.random.split(k, n), x)
@@ -140,7 +154,7 @@ class Bidirectional:
             self.back.compress(k, y.astype(x.dtype))
             for k, y, x in zip(back_keys, averages, rows, strict=True)
         ]
-        payloads, flags = exchange.gather((payloads, flags))
+        payloads, reports = exchange.gather((payloads, report(stacks_of(sent))))
         means = decoded(self.back, payloads)
         # What the second compression removes is still to be sent by this worker, whose
         # share in the mean is 1 / n.
@@ -152,12 +166,7 @@ class Bidirectional:
             for x, error in zip(sent, errors, strict=True)
         ]
 
-        def stacks_of(rows):
-            pairs = zip(cut(rows), arrays, strict=True)
-            whole = [y.reshape(-1)[: x.size].reshape(x.shape) for y, x in pairs]
-            return split(whole)
-
-        return stacks_of(own), stacks_of(means), flags
+        return stacks_of(own), stacks_of(means), reports
 
     def _side_by_side(
         self, arrays: Leaves
@@ -286,13 +295,21 @@ def _flat(stack: jax.Array) -> jax.Array:
     return stack.reshape(len(stack), math.prod(stack.shape[1:]))
 
 
+def _mean_magnitude(entries: jax.Array) -> jax.Array:
+    return jnp.sum(jnp.abs(entries), 1, jnp.float32) / max(entries.shape[1], 1)
+
+
+def _sent_sizes(small: _SmallLeaves, sent: Leaves) -> jax.Array:
+    return small.measure(_mean_magnitude, sent).astype(jnp.bfloat16)
+
+
 def _balanced(
     stacks: Leaves, small: _SmallLeaves, codec: Codec, exchange: Exchange
-) -> tuple[Leaves, Callable[[Leaves, Leaves], tuple[Leaves, Leaves]]]:
+) -> tuple[Leaves, Callable[[Leaves, Leaves, jax.Array], tuple[Leaves, Leaves]]]:
     """Divides small leaves by powers of two, so that none is far below the others.
 
     All workers use the same divisors. The second result undoes the division, in what
-    a worker has sent and in the mean.
+    a worker has sent and in the mean. It also takes all workers' `_sent_sizes`.
     """
 
     # Not the largest magnitude: residuals have outliers of thirty times the usual one.
@@ -320,13 +337,12 @@ def _balanced(
         product = (wide(x) * scale.astype(widened(x.dtype))).astype(x.dtype)
         return jnp.where(scale == 0, 0, product)
 
-    def mean_magnitude(x):
-        return jnp.sum(jnp.abs(x), 1, jnp.float32) / max(x.shape[1], 1)
-
     # A leaf shares the levels of a block with its neighbors, and may come out larger
     # than it went in. Its residual would then raise its next scale, and so without end.
-    def restore(sent, means):
-        found = small.measure(mean_magnitude, means)
+    # The mean alone does not show that: the errors of the two exchanges may cancel.
+    def restore(sent, means, sent_sizes):
+        found = small.measure(_mean_magnitude, means)
+        found = jnp.maximum(found, sent_sizes.astype(jnp.float32).mean(0))
         is_excess = is_uneven & (scales * found > largest_means) & jnp.isfinite(found)
         shrunk = largest_means / jnp.where(is_excess, found, 1)
         factors = jnp.where(is_excess, shrunk, scales)
@@ -385,9 +401,10 @@ def bidirectional(
       balance: Whether to bring the joined leaves to one scale while they are
         compressed, if one is about eight or more times smaller than another. A leaf's
         scale is the mean magnitude of its nonzero entries, averaged over the workers.
-        A mean that then comes out over 1.25 times that large is shrunk to this bound.
-        To agree on the scales, the workers first exchange two bytes per joined leaf.
-        False saves that message, but buries small leaves in the errors of large ones.
+        If the workers' parts or their mean come out over 1.25 times that large, both
+        are shrunk to this bound. That takes four bytes per joined leaf, two of them in
+        a message before the parts. False saves these, but buries small leaves in the
+        errors of large ones.
 
     Raises:
       ValueError: If `codec` is linear.

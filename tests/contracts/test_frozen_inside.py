@@ -61,5 +61,5 @@ def test_a_small_leaf_costs_a_scale():
         tx = dj.error_feedback(ONE_BIT)
         return dj.communication_costs(tx, params, axis_sizes={"workers": 8}).bytes_sent
 
-    # Each of the seven other workers gets two bytes per leaf; 0 marks a frozen one.
-    assert sent([jnp.zeros(8)] * 24)[0] == sent(jnp.zeros(8 * 24))[0] + 7 * 48
+    # Each of the seven other workers gets two sizes per leaf; 0 marks a frozen one.
+    assert sent([jnp.zeros(8)] * 24)[0] == sent(jnp.zeros(8 * 24))[0] + 7 * 24 * 4

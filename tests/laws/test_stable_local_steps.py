@@ -159,3 +159,23 @@ def test_no_tiny_leaf_leaves_the_optimum(workers):
         return jax.vmap(worker, axis_name="workers")(jnp.arange(workers))[:, 60:].max()
 
     np.testing.assert_array_less(jax.lax.map(largest_late_error, optima), 0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [2, 3])
+def test_one_exchange_leaves_a_tiny_leaf_no_far_larger_residual(workers):
+    """Its neighbors have outliers, as residuals do. The mean may hide the error."""
+    rng = np.random.default_rng(workers)
+    shapes = [(), (1,), (70,), (600,)]
+    updates = [np.float32(rng.standard_cauchy((4000, workers, *x))) for x in shapes]
+    updates[0] /= 1000
+    compressor = dj.compression.bidirectional(dj.compression.block_quantize(2))
+    tx = dj.error_feedback(compressor)
+
+    def residual(updates):
+        return tx.update(updates, tx.init(updates), updates)[1].residual[0]
+
+    found = jax.lax.map(jax.vmap(residual, axis_name="workers"), updates)
+    growth = abs(np.asarray(found)).mean(1) / abs(updates[0]).mean(1)
+    # The workers' parts and the mean each come out at most 1.25 times as large.
+    assert growth.max() < 1 + 3 * 1.25

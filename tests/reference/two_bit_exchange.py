@@ -26,24 +26,26 @@ def bidirectional(P, messages, compress):
 
     Returns:
       The result, [d], and the errors E, [n, d], with mean_i (P_i - E_i) = result. A
-      server's error counts n times, since the next mean divides it by n.
+      server's error counts n times, since the next mean divides it by n. Last,
+      what reaches the servers, [n, d].
     """
     n = len(P)
-    result, E = np.zeros_like(P[0]), np.zeros_like(P)
+    result, E, first = np.zeros_like(P[0]), np.zeros_like(P), np.zeros_like(P)
     for message in messages:
         size = math.ceil(len(message) / n)
         padding = (0, 0), (0, n * size - len(message))
         V = np.pad(P[:, message], padding, constant_values=1e-150)
-        mean, errors = np.zeros(n * size), np.zeros_like(V)
+        mean, errors, rows = np.zeros(n * size), np.zeros_like(V), np.zeros_like(V)
         for k in range(n):
             part = slice(k * size, (k + 1) * size)
             sent = [V[i, part] if i == k else compress(V[i, part]) for i in range(n)]
             mean[part] = compress(np.mean(sent, axis=0))
-            errors[:, part] = V[:, part] - sent
+            errors[:, part], rows[:, part] = V[:, part] - sent, sent
             errors[k, part] = n * (np.mean(sent, axis=0) - mean[part])
         result[message] = mean[: len(message)]
         E[:, message] = errors[:, : len(message)]
-    return result, E
+        first[:, message] = rows[:, : len(message)]
+    return result, E, first
 
 
 def balanced(P, messages, leaves):
@@ -52,7 +54,8 @@ def balanced(P, messages, leaves):
     A leaf's size is the workers' mean of its mean nonzero magnitude, rounded to a
     power of two. If a leaf has at most an eighth of the largest size in its message,
     all leaves of that message are raised to the largest size. A leaf of the result
-    is then shrunk to at most 1.25 times its unrounded size.
+    is then shrunk until it has at most 1.25 times its unrounded size, and so has what
+    the workers sent of it, on average.
     """
     parts = np.split(np.abs(P), np.cumsum(leaves)[:-1], axis=1)
     means = [x.sum(1) / np.maximum(np.count_nonzero(x, axis=1), 1) for x in parts]
@@ -64,13 +67,15 @@ def balanced(P, messages, leaves):
     for message in messages:
         shares = sizes[message] / sizes[message].max()
         scales[message] = shares if shares.min() <= 1 / 8 else 1
-    result, E = bidirectional(P / scales, messages, two_bits)
+    result, E, first = bidirectional(P / scales, messages, two_bits)
     result, sent = result * scales, P - E * scales
     is_uneven = np.zeros(len(scales), bool)
     for message in messages:
         is_uneven[message] = scales[message].min() < 1
     for leaf in np.split(np.arange(len(scales)), np.cumsum(leaves)[:-1]):
-        size = np.abs(result[leaf]).mean()
+        reported = np.abs(first[:, leaf]).mean(1).astype(ml_dtypes.bfloat16)
+        reported = reported.astype(float).mean() * scales[leaf[0]]
+        size = max(np.abs(result[leaf]).mean(), reported)
         if is_uneven[leaf].any() and size > bounds[leaf[0]]:
             result[leaf] *= bounds[leaf[0]] / size
             sent[:, leaf] *= bounds[leaf[0]] / size
