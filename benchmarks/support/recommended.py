@@ -161,7 +161,7 @@ CALLS = {
     BASELINE: Call(_pmean),
     **PAPERS,
     "all-reduce-int4": Call(_four_bits),
-    "DeTAG-int4": Call(functools.partial(_detag, wire_dtype="int4")),
+    "DeTAG-float32": Call(functools.partial(_detag, wire_dtype="float32")),
     "gossip": Call(_gossip),
     "D2": Call(_d2),
     "send_less-30": Call(functools.partial(_send_less, ratio=30)),

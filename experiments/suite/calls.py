@@ -11,8 +11,8 @@ import jax
 import optax
 
 import decentral_jax as dj
-from experiments.suite.optimizers import MOMENTUM, OPTIMIZERS, Optimizer, sgd
-from experiments.suite.tasks import EPOCHS, Task
+from experiments.suite.optimizers import OPTIMIZERS, Optimizer
+from experiments.suite.tasks import Task
 
 Rate = Any  # a scalar, which may be traced
 
@@ -32,8 +32,8 @@ class Job:
 
     @property
     def hubs(self) -> dict[str, int]:
-        """The same workers in groups: four of two, or eight of four."""
-        size = math.isqrt(self.workers // 2)
+        """The same workers in groups: of two, or of four if there are 32."""
+        size = max(math.isqrt(self.workers // 2), 2)
         return {"hub": self.workers // size, "worker": size}
 
     def schedule(self, rate: Rate) -> optax.Schedule:
@@ -54,14 +54,13 @@ class Call(NamedTuple):
     suits: Callable[[Job], bool] = lambda job: job.task.labels is None
     is_alone: bool = False
     has_hubs: bool = False
-    # Whether it reads a few examples in each of `EPOCHS` epochs, in two microbatches.
+    # Whether it reads a few examples in each of the task's epochs, in two microbatches.
     has_epochs: bool = False
 
 
-def plain(job: Job, rate: Rate, **changes: float) -> Optimizer:
+def plain(job: Job, rate: Rate) -> Optimizer:
     """Returns the optimizer as the all-reduce has it."""
-    settings = job.task.adamw | changes
-    return job.clipped(OPTIMIZERS[job.optimizer](job.schedule(rate), **settings))
+    return job.clipped(OPTIMIZERS[job.optimizer](job.schedule(rate), **job.task.adamw))
 
 
 def all_reduce(job: Job, rate: Rate, **options: Any) -> Optimizer:
@@ -75,9 +74,11 @@ def detag(job: Job, rate: Rate, **options: Any) -> Optimizer:
 
 
 def detag_with_one_round(job: Job, rate: Rate) -> Optimizer:
-    """DeTAG with fewer bytes, whose tracker so keeps some noise."""
+    """DeTAG with one exact round, whose tracker so keeps some noise."""
     ring = dj.topology.ring(job.workers)
-    return dj.detag(dj.for_workers(plain(job, rate)), ring, rounds=1)
+    return dj.detag(
+        dj.for_workers(plain(job, rate)), ring, rounds=1, wire_dtype="float32"
+    )
 
 
 def send_less(job: Job, rate: Rate, **options: Any) -> Optimizer:
@@ -103,16 +104,9 @@ def gossip(job: Job, rate: Rate, graph: Callable[[int], Any]) -> Optimizer:
     return optax.chain(local, dj.gossip(graph(job.workers)))
 
 
-def without_momentum(job: Job, rate: Rate) -> Optimizer:
-    """Returns AdamW or SGD without the momentum, and with steps as long."""
-    if job.optimizer == "SGD":
-        return job.clipped(sgd(job.schedule(rate / (1 - MOMENTUM)), momentum=0.0))
-    return plain(job, rate, b1=0.0)
-
-
 def def_a(job: Job, rate: Rate) -> Optimizer:
     """DEF-A with a sixteenth. The residual takes the place of the momentum."""
-    local = dj.for_workers(without_momentum(job, rate))
+    local = dj.for_workers(dj.comparison.without_momentum(plain(job, rate)))
     return dj.detached_sgd(local, dj.compression.random_block(16), variant="DEF-A")
 
 
@@ -129,21 +123,10 @@ def hubs(job: Job, rate: Rate) -> Optimizer:
 
 
 def master(job: Job, rate: Rate) -> Optimizer:
-    """A master that takes n steps for one of the all-reduce, and predicts its model.
-
-    Its momentum lasts as many gradients as the all-reduce's. The workers are equally
-    fast, so in one step, all their gradients arrive.
-    """
-    n, task = job.workers, job.task
-    momentum = MOMENTUM ** (1 / n)
-    if job.optimizer == "SGD":
-        rate *= (1 - momentum) / (1 - MOMENTUM) / n
-        optimizer = sgd(task.schedule(rate, n * task.steps), momentum)
-    else:
-        schedule = task.schedule(rate / 4, n * task.steps)
-        optimizer = OPTIMIZERS["AdamW"](schedule, b1=momentum, **task.adamw)
-    ahead = dj.weight_prediction(job.clipped(optimizer), steps=4 * (n - 1))
-    tx = dj.asynchronous(ahead, dj.traces.round_robin(n, n * task.steps))
+    """A master of equally fast workers, so that in one step all gradients arrive."""
+    n = job.workers
+    optimizer = dj.comparison.as_master(plain(job, rate), n)
+    tx = dj.asynchronous(optimizer, dj.traces.round_robin(n, n * job.task.steps))
 
     def update(updates: Any, state: Any, params: Any = None) -> Any:
         def tick(carry: Any, _: None) -> Any:
@@ -158,13 +141,13 @@ def master(job: Job, rate: Rate) -> Optimizer:
 
 def d_grab(job: Job, rate: Rate) -> Optimizer:
     """An all-reduce whose workers order their microbatches, two in each step."""
-    order = dj.d_grab(2 * (job.task.steps // EPOCHS), job.workers)
+    order = dj.d_grab(2 * (job.task.steps // job.task.epochs), job.workers)
     return optax.chain(order, plain(job, rate))
 
 
 def fixed_microbatches(job: Job, rate: Rate) -> Optimizer:
     """An all-reduce with the microbatches of D-GraB, in random orders."""
-    order = dj.random_reshuffling(2 * (job.task.steps // EPOCHS))
+    order = dj.random_reshuffling(2 * (job.task.steps // job.task.epochs))
     return optax.chain(order, dj.average_gradients(), plain(job, rate))
 
 
@@ -225,8 +208,9 @@ BASELINES = {
 }
 CALLS = {
     "DeTAG": Call(detag, _any_job),
-    "DeTAG-int4": Call(_with(detag, wire_dtype="int4"), _any_job),
+    "DeTAG-float32": Call(_with(detag, wire_dtype="float32"), _any_job),
     "all-reduce-int4": Call(_with(all_reduce, wire_dtype="int4"), _any_job),
+    "all-reduce-bfloat16": Call(_with(all_reduce, wire_dtype="bfloat16"), _any_job),
     "DeTAG-1": Call(detag_with_one_round, _has_adamw_or_sgd),
     "send_less-30": Call(_with(send_less, ratio=30)),
     "send_less-200": Call(_with(send_less, ratio=200)),

@@ -15,7 +15,7 @@ import decentral_jax as dj
 from decentral_jax._traffic.one_period import CommunicationCosts, costs_of_step
 from experiments.suite.calls import Call, Job
 from experiments.suite.models import ResNet
-from experiments.suite.tasks import EPOCHS, Batch, Task, reshuffled, take
+from experiments.suite.tasks import Batch, Task, reshuffled, take
 
 
 class State(NamedTuple):
@@ -97,18 +97,22 @@ def _held_out_loss(model: Any, batch: Batch, state: State) -> jax.Array:
     return model.apply({"params": state.params, **state.statistics}, batch, train=False)
 
 
+def few_examples(job: Job) -> Batch:
+    """Returns the examples of an epoch. Their noise is drawn once, and so repeats."""
+    size = job.task.batch_size * (job.task.steps // job.task.epochs)
+    one_batch = dataclasses.replace(job.task, batch_size=size)
+    return next(one_batch.batches(job.workers, seed=0))
+
+
 def _in_epochs(job: Job) -> tuple[Callable[[int], Iterator[Batch]], Gradient]:
-    """Returns batches and a gradient for a run with `EPOCHS` epochs of few examples.
+    """Returns batches and a gradient for a run with epochs of `few_examples`.
 
     A batch has only the numbers of examples. D-GraB replaces them by its own choice,
-    from the same shard. It and its baselines all take two microbatches in a step. An
-    example's noise is drawn once, so that it repeats, too.
+    from the same shard. It and its baselines all take two microbatches in a step.
     """
     size = job.task.batch_size
-    count = job.workers * size * (job.task.steps // EPOCHS)
-    one_batch = dataclasses.replace(job.task, batch_size=count // job.workers)
-    examples = jax.tree.map(jnp.asarray, next(one_batch.batches(job.workers, seed=0)))
-    shards = np.arange(count).reshape(job.workers, -1)
+    examples = jax.tree.map(jnp.asarray, few_examples(job))
+    shards = np.arange(len(jax.tree.leaves(examples)[0])).reshape(job.workers, -1)
 
     def batches(seed: int) -> Iterator[np.ndarray]:
         rng = np.random.default_rng(seed)

@@ -42,6 +42,7 @@ class Task:
     adamw: dict[str, Any]
     clips: bool = False  # gradients, to the norm 1
     steps: int = 400
+    epochs: int = EPOCHS  # if a call reads the same few examples again and again
     labels: np.ndarray | None = None  # by which the workers' data differ, if they do
     # Draws what is random in a batch.
     augment: Callable[[Batch, np.random.Generator], Batch] = lambda batch, _: batch

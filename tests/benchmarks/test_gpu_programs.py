@@ -219,8 +219,8 @@ ONE_MORE_COPY = pytest.mark.xfail(
     [
         ("pmean", False, 18),
         ("D-GraB", False, 40),
-        ("DeTAG", False, 40),
-        ("DeTAG-int4", False, 30),
+        ("DeTAG-float32", False, 40),
+        ("DeTAG", False, 30),
         ("all-reduce-int4", False, 30),
         ("send_less-30", False, 56),
         ("send_less-200", True, 43 if jax.__version_info__ >= (0, 12) else 56),

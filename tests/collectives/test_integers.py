@@ -145,13 +145,14 @@ def test_the_models_sent(name, n, models):
 
 def test_the_models_of_detag_mix_more_often_where_they_must():
     def period(graph, **options):
-        tx = dj.detag(0.1, graph, wire_dtype="int4", **options)
+        tx = dj.detag(0.1, graph, **options)
         sizes = {"workers": graph.num_workers}
         return dj.communication_costs(tx, jnp.zeros(3), axis_sizes=sizes).period
 
-    assert period(dj.topology.ring(8)) == 5
-    assert period(dj.topology.ring(32)) == 4
-    assert period(dj.topology.ring(8), rounds=1) < 3
+    assert period(dj.topology.ring(8)) == period(dj.topology.ring(16)) == 4
+    assert period(dj.topology.ring(8), rounds=1) == 1
+    # These rounds suffice for exact messages, but not for the period.
+    assert period(dj.topology.ring(16), rounds=7) == 1
 
 
 @pytest.mark.slow
@@ -164,10 +165,18 @@ def test_the_all_reduce_takes_lookahead():
     np.testing.assert_allclose(found.slow, 2, atol=0.01)
 
 
-@pytest.mark.parametrize("name", CALLS)
-def test_complex_numbers_are_refused(name):
+def test_the_all_reduce_refuses_complex_numbers():
     with pytest.raises(TypeError, match="complex64"):
-        CALLS[name](0.1, 2, wire_dtype="int4").init(jnp.zeros(3, "complex64"))
+        dj.all_reduce_sgd(0.1, wire_dtype="int4").init(jnp.zeros(3, "complex64"))
+
+
+@pytest.mark.slow
+def test_detag_finds_a_complex_optimum():
+    optima = np.random.default_rng(0).standard_normal((4, 2 * 35), np.float32)
+    optima = optima.view(np.complex64)
+    tx, start = dj.detag(0.2, dj.topology.ring(4)), jnp.zeros(35, "complex64")
+    models = trained(tx, start, lambda x, optimum: x - optimum, optima, 300)
+    assert abs(models - optima.mean(0)).max() < 1e-4
 
 
 @pytest.mark.slow

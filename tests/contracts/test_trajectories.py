@@ -27,7 +27,7 @@ SLOW_SETTINGS = (
     "dsgt_schedule",
     "dsgt_atc_one_peer",
     "sgp_one_peer",
-    "detag_default_lazy",
+    "detag_exact_lazy",
     "detag_int8",
     "def_averaged",
     "mll_sgd_two_hubs",

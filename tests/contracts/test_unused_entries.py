@@ -111,7 +111,7 @@ WANDERING = {
     [
         "detag_default",
         "detag_local_steps",
-        "detag_int4",
+        "detag_exact",
         "all_reduce_int4",
         "def_a_block",
         "scaffold",

@@ -136,7 +136,9 @@ CALLS = {
     "detag, one round": Call(
         lambda x: dj.detag(dj.for_workers(x), RING, rounds=1), difference=0.5
     ),
-    "detag, int4": Call(lambda x: dj.detag(x, RING, wire_dtype="int4"), difference=0.5),
+    "detag, exact": Call(
+        lambda x: dj.detag(x, RING, wire_dtype="float32"), difference=0.5
+    ),
     "all-reduce, int4": Call(
         lambda x: dj.all_reduce_sgd(x, wire_dtype="int4"), difference=0.5
     ),
@@ -165,7 +167,7 @@ CALLS = {
 RUNS = [
     ("detag", own_without_state),
     ("detag", multi_steps),
-    ("detag, int4", if_finite),
+    ("detag, exact", if_finite),
     ("all-reduce, int4", by_entries),
     ("dsgt", own_conditional),
     ("ef21", if_finite),

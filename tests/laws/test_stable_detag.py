@@ -46,14 +46,13 @@ def one_round_for_workers(optimizer, graph):
     return one_round(dj.for_workers(optimizer), graph)
 
 
-def four_bits(optimizer, graph):
-    return dj.detag(optimizer, graph, wire_dtype="int4")
+def exact(optimizer, graph):
+    return dj.detag(optimizer, graph, wire_dtype="float32")
 
 
 PROMISES = {
-    dj.detag: [Promise(0.95, 1), Promise(0.8, 3)],
-    # At 0.8, the rounding errors grow with the momentum on a few small graphs.
-    four_bits: [Promise(0.5, 1), Promise(0.5, 3)],
+    dj.detag: [Promise(0.8, 1), Promise(0.8, 3)],
+    exact: [Promise(0.95, 1), Promise(0.8, 3)],
     one_round: [Promise(0.95, 1), Promise(0.5, 3)],
     one_round_for_workers: [Promise(0.95, 1), Promise(0.5, 3)],
 }
@@ -94,16 +93,17 @@ GRAPHS = {
     **{f"random {i}": functools.partial(random_graph, i) for i in range(12)},
 }
 RUNS = [
-    (dj.detag, "fastest grid"),
+    (exact, "fastest grid"),
     (dj.detag, "ring(32)"),
     (dj.detag, "random 3"),
     (one_round, "torus(4, 4)"),
-    (four_bits, "random 3"),
-    (four_bits, "swap"),
+    (dj.detag, "swap"),
+    # One round would mix these exactly, and the momentum would amplify its rounding.
+    (dj.detag, "complete(8)"),
 ]
 if LARGE_RUN:
     RUNS = [(dj.detag, name) for name in GRAPHS]
-    RUNS += [(four_bits, name) for name in GRAPHS if GRAPHS[name]().num_workers < 20]
+    RUNS += [(exact, name) for name in [*GRAPHS][::2]]
     RUNS += [(one_round, name) for name in [*GRAPHS][::3]]
     RUNS += [(one_round_for_workers, name) for name in [*GRAPHS][::6]]
 
@@ -162,12 +162,3 @@ def test_detag_converges_where_the_all_reduce_does(call, graph):
             agree = distance(path, -1) < np.maximum(0.05, distance(path, -2))
         failures += [(name, promises[i]) for i in np.flatnonzero(~(arrives & agree))]
     assert not failures, f"{len(failures)} cases fail: {failures}"
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("standard_promotion")
-@pytest.mark.parametrize("graph", ["ring(2)", "complete(8)"])
-def test_four_bits_bear_more_where_one_round_would_mix_exactly(graph, monkeypatch):
-    """With only that round, the momentum amplifies its rounding errors."""
-    monkeypatch.setitem(PROMISES, four_bits, [Promise(0.8, 1), Promise(0.8, 3)])
-    test_detag_converges_where_the_all_reduce_does(four_bits, graph)

@@ -18,12 +18,13 @@ from tests.support.trajectories import assert_follows, schedule
 RING = dj.topology.ring
 
 
-def test_the_default_call_follows_the_reference(x64):
+def test_the_default_form_with_exact_messages_follows_the_reference(x64):
     def reference(gradient, start, rate, steps):
         matrix = RING(8).matrix
         return default_detag.detag(gradient, start, matrix, rate, steps, momentum=0.9)
 
-    assert_follows(dj.detag(optax.sgd(schedule, momentum=0.9), RING(8)), reference)
+    sgd = optax.sgd(schedule, momentum=0.9)
+    assert_follows(dj.detag(sgd, RING(8), wire_dtype="float64"), reference)
 
 
 def path_of(tx, n, steps):
@@ -80,7 +81,7 @@ def test_the_default_form_chooses_what_the_reference_does(topology, given):
     noise = default_detag.tracker_variance(topology.matrix, rounds, eta)
     phase = default_detag.phase_matrix(topology.matrix, rounds, eta)
     kappa = default_detag.kappa(topology.matrix, phase)
-    expected = rounds, eta, min(noise, topology.num_workers), kappa
+    expected = rounds, eta, min(noise, topology.num_workers), kappa, 1
     assert stable_mixing(topology, *given) == pytest.approx(expected)
 
 

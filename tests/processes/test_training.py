@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("repository_on_path")
 
 # A fixed graph, changing ones, two levels, a mean in a branch, a master, and integers
 NAMES = ["detag_default", "d_psgd_one_peer", "mll_sgd_two_hubs", "diloco"]
-NAMES += ["weight_prediction", "all_reduce_int4", "detag_int4"]
+NAMES += ["weight_prediction", "all_reduce_int4", "detag_exact"]
 
 
 @pytest.mark.slow

@@ -217,7 +217,7 @@ def _dsgt(topology, order):
     )
 
 
-def _default_detag(topology, momentum, models_sent, **options):
+def _exact_detag(topology, momentum, models_sent, **options):
     settings = options.get("rounds"), options.get("gossip_momentum")
     return _algorithm(
         dj.detag,
@@ -227,6 +227,7 @@ def _default_detag(topology, momentum, models_sent, **options):
         local=momentum_sgd(momentum),
         sent=(models_sent * 40,),
         topology=topology,
+        wire_dtype="float64",
         **options,
     )
 
@@ -251,17 +252,17 @@ def _rounded_all_reduce(bits):
     )
 
 
-def _rounded_detag(bits):
+def _rounded_detag(bits, **options):
     tracker = 2 * 3 * _block_bytes(bits)
     return _algorithm(
         dj.detag,
         lambda g, x, lr, steps: integers.detag(
-            g, x, RING.matrix, lr, steps, LEAF_SIZES, bits, period=5, momentum=0.5
+            g, x, RING.matrix, lr, steps, LEAF_SIZES, bits, period=4, momentum=0.5
         ),
         local=momentum_sgd(0.5),
-        sent=(*[tracker] * 4, tracker + 2 * 40),
+        sent=(*[tracker] * 3, tracker + 2 * 40),
         topology=RING,
-        wire_dtype=f"int{bits}",
+        **options,
     )
 
 
@@ -872,9 +873,9 @@ ALGORITHMS = {
     "dsgt_schedule": _dsgt(SCHEDULE, CTA),
     "dsgt_atc_one_peer": _dsgt(ONE_PEER, ATC),
     # Each neighbor gets the tracker in each round, here three, and the model once.
-    "detag_default": _default_detag(RING, 0.5, 2 * (3 + 1)),
-    "detag_default_lazy": _default_detag(RING.lazy(0.25), None, 2 * (8 + 1)),
-    "detag_default_given": _default_detag(
+    "detag_exact": _exact_detag(RING, 0.5, 2 * (3 + 1)),
+    "detag_exact_lazy": _exact_detag(RING.lazy(0.25), None, 2 * (8 + 1)),
+    "detag_exact_given": _exact_detag(
         RING, None, 2 * (2 + 1), rounds=2, gossip_momentum=0.1
     ),
     "detag": _published_detag(RING, 4, None),
@@ -1021,8 +1022,8 @@ ALGORITHMS = {
     "qg_dsgdm_schedule": _qg(SCHEDULE, 0.6, 0.3, nesterov=True),
     "all_reduce_int4": _rounded_all_reduce(4),
     "all_reduce_int8": _rounded_all_reduce(8),
-    "detag_int4": _rounded_detag(4),
-    "detag_int8": _rounded_detag(8),
+    "detag_default": _rounded_detag(4),
+    "detag_int8": _rounded_detag(8, wire_dtype="int8"),
 }
 
 VARIANTS = (
@@ -1050,8 +1051,8 @@ VARIANTS = (
     "hl_sgd_uneven",
     "apam_delayed",
     "qg_dsgdm_schedule",
-    "detag_default_lazy",
-    "detag_default_given",
+    "detag_exact_lazy",
+    "detag_exact_given",
     "all_reduce_int8",
     "detag_int8",
 )
@@ -1083,8 +1084,9 @@ _mark(
     *("dsgt", "dsgt_atc", "dsgt_schedule", "detag", "detagm", "detagm_phase_end"),
     *("choco_sgd_top_one", "choco_sgd_quantize", "choco_sgd_cta", "beer", "beer_top_k"),
     *("local_sgd", "fed_prox", "diloco_streaming", "noloco", "noloco_streaming"),
-    *("detag_default", "detag_default_lazy", "detag_default_given"),
-    *("detag_local_steps", "worker_adamw", "for_workers", "detag_int4", "detag_int8"),
+    *("detag_exact", "detag_exact_lazy", "detag_exact_given"),
+    *("detag_default", "detag_int8", "detag_local_steps"),
+    *("worker_adamw", "for_workers"),
     takes_active=True,
 )
 _mark("slowmo", "diloco", "diloco_fragments", takes_active=True, forgets=True)
@@ -1092,7 +1094,7 @@ _mark(
     *(name for name, x in ALGORITHMS.items() if "compressor" in x.arguments),
     *(name for name, x in ALGORITHMS.items() if x.build is dj.send_less),
     *(name for name, x in ALGORITHMS.items() if x.arguments.get("fragments", 1) > 1),
-    *(name for name, x in ALGORITHMS.items() if "wire_dtype" in x.arguments),
+    *("all_reduce_int4", "all_reduce_int8", "detag_default", "detag_int8"),
     *("demo", "powersgd", "stream_changes"),
     sees_arrays=True,
 )

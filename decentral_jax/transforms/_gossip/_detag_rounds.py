@@ -16,7 +16,7 @@ Lazier weights for the models cure a negative w. A negative p in a slow mode com
 the gossip's momentum, and takes a lower one, or more rounds.
 
 With messages of integers, the models mix only once in a period. That has no such
-formula, so `mixing_period` computes what a period does to each mode.
+formula, so `_bears_period` computes what a period does to each mode.
 """
 
 import itertools
@@ -47,17 +47,20 @@ MOMENTUM_FRACTIONS = np.linspace(0, 1, 21)
 KAPPAS = np.linspace(1, 0.5, 11)
 # A negative w costs nothing to avoid, so it leaves room for unequal curvatures.
 LARGEST_LOAD_OF_NEGATIVE = 0.5
-# With this period, the suite's task with different data already loses a tenth.
-LONGEST_PERIOD = 5
+# Steps per round of the models, if the tracker is sent as integers. With the momentum
+# 0.9, a model swings in two to three steps at high learning rates. The periods 2, 3,
+# and 5 resonate with that, and diverge on more graphs.
+PERIOD = 4
 # The first round rounds trackers that are still far apart. If a momentum gets these
 # errors for a whole period, they grow from one period to the next.
 FEWEST_ROUNDS_OF_INTEGERS = 2
 # Near -1, the rounds amplify rounding errors until the tracker diverges at any rate.
-LOWEST_EIGENVALUE_OF_INTEGERS = -0.5
+LOWEST_EIGENVALUE_OF_INTEGERS = -0.34  # just below that of a ring
 # A period must be stable at these shares of the all-reduce's largest stable learning
-# rate, with each of these momenta of the optimizer.
-TRIED_SHARES = np.linspace(0.05, 0.95, 10)
-TRIED_MOMENTA = 0, 0.5, 0.9
+# rate, with each of these momenta of the optimizer. Those above 1 stand for workers
+# whose curvature exceeds the mean.
+TRIED_SHARES = np.linspace(1.15, 0.05, 12)
+TRIED_MOMENTA = 0.9, 0.5, 0
 
 
 class Mixing(NamedTuple):
@@ -67,15 +70,19 @@ class Mixing(NamedTuple):
     momentum: float
     noise: float  # the tracker's variance, in units of that of the mean gradient
     kappa: float  # the factor on the neighbors' weights in the models' round
+    period: int  # steps per round of the models
 
 
 def stable_mixing(
     topology: Topology,
     rounds: int | None,
     gossip_momentum: float | jax.Array | None,
-    fewest_rounds: int = 1,
+    period: int = 1,
 ) -> Mixing:
-    """Chooses what is None: the fewest rounds that suffice, and their best momentum."""
+    """Chooses what is None: the fewest rounds that suffice, and their best momentum.
+
+    If the given rounds are too few for the period, the models mix in every step.
+    """
     if rounds is not None:
         rounds = check_int("rounds", rounds, minimum=1)
     if gossip_momentum is None or isinstance(gossip_momentum, jax.Array):
@@ -85,55 +92,58 @@ def stable_mixing(
     eigenvalues, counts = modes_of(topology)
     largest_noise = LARGEST_NOISE if rounds is None else np.inf
     for count, factors in enumerate(_factors(eigenvalues, momenta), start=1):
-        if count < (fewest_rounds if rounds is None else rounds):
+        if count < (rounds or 1):
             continue
         noises = tracker_noise(factors, counts)
         for i in np.argsort(noises, kind="stable"):
             if noises[i] > largest_noise:
                 break
             kappa = _largest_kappa(eigenvalues, factors[i])
-            is_stable = _bears(1 - kappa * (1 - eigenvalues), factors[i], 1).all()
+            w, p = 1 - kappa * (1 - eigenvalues), factors[i]
+            is_stable = _bears(w, p, 1).all()
             # Without momentum, any rounds are stable. The user may have fixed both.
             has_choice = rounds is None or len(momenta) > 1
-            if is_stable or not has_choice:
+            if (is_stable or not has_choice) and _bears_period(w, p, count, period):
                 noise = min(float(noises[i]), topology.num_workers)
-                return Mixing(count, float(momenta[i]), noise, kappa)
+                return Mixing(count, float(momenta[i]), noise, kappa, period)
+        if rounds is not None and period > 1:
+            return stable_mixing(topology, rounds, gossip_momentum)
     raise AssertionError("the factors do not end")
 
 
 def lazy_for_integers(topology: Topology) -> Topology:
     """Returns the topology, with lazier weights if an eigenvalue is too low."""
     lowest = float(modes_of(topology).eigenvalues.min(initial=0))
-    if lowest >= LOWEST_EIGENVALUE_OF_INTEGERS:
+    # The errors of a single neighbor do not average out, and halves mix two exactly.
+    allowed = LOWEST_EIGENVALUE_OF_INTEGERS if topology.num_workers > 2 else -1e-9
+    if lowest >= allowed:
         return topology
-    return topology.lazy((1 - LOWEST_EIGENVALUE_OF_INTEGERS) / (1 - lowest))
+    return topology.lazy((1 - allowed) / (1 - lowest))
 
 
-def mixing_period(topology: Topology, mixing: Mixing) -> int:
-    """Returns the most steps per round of the models with which all modes decay."""
-    if mixing.rounds < FEWEST_ROUNDS_OF_INTEGERS:
-        return 1
-    eigenvalues = modes_of(topology).eigenvalues
-    after_rounds = _factors(eigenvalues, np.array([mixing.momentum]))
-    p = next(itertools.islice(after_rounds, mixing.rounds - 1, None))[0, :, None]
-    w = 1 - mixing.kappa * (1 - eigenvalues[:, None])
+def _bears_period(w: np.ndarray, p: np.ndarray, rounds: int, period: int) -> bool:
+    """Returns whether all modes decay if the models mix only once in a period."""
+    if period == 1:
+        return True
+    if rounds < FEWEST_ROUNDS_OF_INTEGERS:
+        return False
     # Each variable is a row of weights on a mode's model, correction, and momentum.
     model, correction, velocity = np.eye(3)
 
-    def decays(period: int, share: float, beta: float) -> bool:
+    def decays(share: float, beta: float) -> bool:
         x, c, v = model, correction, velocity
         for _ in range(period):
             g = share * 2 * (1 + beta) * x
-            y = p * (g + c)
+            y = p[:, None] * (g + c)
             c = y - g
             v = beta * v + y
             x = x - v
-        factors = np.linalg.eigvals(np.stack([w * x, c, v], 1))
+        factors = np.linalg.eigvals(np.stack([w[:, None] * x, c, v], 1))
         return bool((abs(factors) < 1).all())
 
-    settings = list(itertools.product(TRIED_SHARES, TRIED_MOMENTA))
-    periods = range(LONGEST_PERIOD, 1, -1)
-    return next((k for k in periods if all(decays(k, *x) for x in settings)), 1)
+    return all(
+        itertools.starmap(decays, itertools.product(TRIED_SHARES, TRIED_MOMENTA))
+    )
 
 
 def tracker_noise(factors: np.ndarray, counts: np.ndarray) -> np.ndarray:
