@@ -1,9 +1,9 @@
 """Does a paper's call reach the all-reduce's loss sooner, in its own scene?
 
 A simulation finds the steps that each call needs for that loss, with three seeds. Then
-eight hosts on limited links time its steps, with a wait in place of the gradient.
+hosts on limited links time its steps, with a wait in place of the gradient.
 
-Needs root, and the data sets of the suite.
+Needs root, Ray for APAM, and the data sets of the suite.
 """
 
 import contextlib
@@ -17,20 +17,20 @@ import jax
 from benchmarks.network import internet, wiring
 from benchmarks.network.hosts import started
 from benchmarks.network.namespaces import Hosts, isolate
-from benchmarks.scenes import steps
+from benchmarks.scenes import asynchronous, steps
 from benchmarks.scenes.settings import (
+    APAM,
     BASELINES,
     COMPUTE,
-    HOSTS,
     MEANS,
     RIVALS,
     SCENES,
-    SLOWDOWN,
+    WITHOUT_SLOW_HOST,
     Scene,
 )
 from benchmarks.support.group import Group
 from experiments import report
-from experiments.suite.tasks import TASKS, Task
+from experiments.suite.calls import Job
 from experiments.support import command
 from experiments.support.tables import print_table
 
@@ -47,7 +47,8 @@ COLUMNS = (
 @contextlib.contextmanager
 def wired(hosts: Hosts, scene: Scene, model_bytes: int) -> Iterator[None]:
     """Gives the hosts the links of a scene."""
-    megabits = 8e-6 * model_bytes / (scene.transfer * COMPUTE)
+    seconds = scene.transfer * COMPUTE
+    megabits = 8e-6 * model_bytes / seconds if seconds else None
     hosts.limit(megabits)
     if scene.wiring == "racks":
         wiring.wire_racks(hosts)
@@ -72,33 +73,42 @@ def timed(group: Group, names: list[str], repeats: int) -> dict[str, list[float]
 
 
 def step_times(
-    scene: Scene, task: Task, names: list[str], data_dir: Path
+    scene_name: str, job: Job, data_dir: Path
 ) -> tuple[dict[str, list[float]], dict[str, list[float]]]:
     """Performs `timed` on the scene's hosts, and on equal ones with unlimited links."""
-    model_bytes = sum(4 * x.size for x in jax.tree.leaves(task.shapes()))
-    with Hosts(HOSTS) as hosts, started(hosts, sys.executable, HOST) as group:
-        group.ask("host", scene.task, str(data_dir))
+    scene, n = SCENES[scene_name], job.workers
+    names = [x for x in (*RIVALS, *scene.calls) if x not in (APAM, WITHOUT_SLOW_HOST)]
+    model_bytes = sum(4 * x.size for x in jax.tree.leaves(job.task.shapes()))
+    with Hosts(n) as hosts, started(hosts, sys.executable, HOST) as group:
+        group.ask("host", scene_name, str(data_dir))
         timed(group, names, 1)  # compiles
-        group.ask("set_wait", [COMPUTE] * HOSTS)
+        group.ask("set_wait", [COMPUTE] * n)
         on_fast_network = timed(group, names, 1)
-        if scene.has_slow_hosts:
-            group.ask("set_wait", [COMPUTE, SLOWDOWN * COMPUTE] * (HOSTS // 2))
+        group.ask("set_wait", [COMPUTE * x for x in scene.waits])
         with wired(hosts, scene, model_bytes):
-            return timed(group, names, REPEATS), on_fast_network
+            times = timed(group, names, REPEATS)
+    if APAM in scene.calls:
+        times[APAM] = [asynchronous.step_time(job, scene.waits) for _ in range(REPEATS)]
+        on_fast_network[APAM] = [asynchronous.step_time(job, [1] * n)]
+        # Three fast hosts are no slower than four.
+        for found in times, on_fast_network:
+            found[WITHOUT_SLOW_HOST] = on_fast_network["pmean"]
+    return times, on_fast_network
 
 
-def rows(scene: Scene, data_dir: Path) -> Iterator[list[str]]:
+def rows(scene_name: str, data_dir: Path) -> Iterator[list[str]]:
     """Yields the row of each call."""
-    task = TASKS[scene.task](data_dir)
-    names = [*RIVALS, *scene.calls]
-    needed = {name: steps.steps_to_loss(task, name) for name in names}
-    times, on_fast_network = step_times(scene, task, names, data_dir)
+    scene = SCENES[scene_name]
+    job, names = scene.job(data_dir), [*RIVALS, *scene.calls]
+    length = job.task.steps
+    needed = {name: steps.steps_to_loss(scene, job, name) for name in names}
+    times, on_fast_network = step_times(scene_name, job, data_dir)
     medians = {name: statistics.median(times[name]) for name in names}
-    to_beat = task.steps * min(medians[name] for name in BASELINES) / 1000
+    to_beat = length * min(medians[name] for name in BASELINES) / 1000
     for name, count in needed.items():
-        losses = steps.losses(task, "pmean" if name in MEANS else name, task.steps)
+        losses = steps.losses(scene, job, "pmean" if name in MEANS else name, length)
         more, less = ("over ", "below ") if count is None else ("", "")
-        count = count or steps.LENGTHS[-1] * task.steps
+        count = count or scene.lengths[-1] * length
         seconds = count * medians[name] / 1000
         yield [
             name,
@@ -120,7 +130,7 @@ def main() -> None:
     isolate()
     scene = SCENES[options.scene]
     title = f"{options.scene}: the task {scene.task}, in place of {scene.cluster}"
-    print_table(title, COLUMNS, rows(scene, options.data_dir.resolve()))
+    print_table(title, COLUMNS, rows(options.scene, options.data_dir.resolve()))
 
 
 if __name__ == "__main__":

@@ -8,21 +8,21 @@ from pathlib import Path
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 
 import decentral_jax as dj
-from benchmarks.scenes.settings import ALL_CALLS, HOSTS, OPTIMIZER
-from experiments.suite.calls import Job
-from experiments.suite.tasks import TASKS
+from benchmarks.scenes.settings import ALL_CALLS, SCENES
+from benchmarks.scenes.waiting import after_wait
 
 
 class Host:
     """Takes the real steps of a call, in which a wait stands for the gradient."""
 
-    def __init__(self, task: str, data_dir: str):
+    def __init__(self, scene: str, data_dir: str):
         answers.join()
-        self._job = Job(TASKS[task](Path(data_dir)), OPTIMIZER, HOSTS)
+        self._job = SCENES[scene].job(Path(data_dir))
         self._wait = 0.0
         self._runs: dict[str, tuple[Callable[..., Any], Any]] = {}
 
@@ -42,18 +42,12 @@ class Host:
         return time.monotonic() - start
 
     def _gradient(self, params: Any) -> Any:
-        def wait(_: np.ndarray) -> np.float32:
-            time.sleep(self._wait)
-            return np.float32(1 + answers.RANK)
-
-        entry = jax.tree.leaves(params)[0].ravel()[0]
-        like = jax.ShapeDtypeStruct((), entry.dtype)
-        factor = jax.pure_callback(wait, like, entry, vmap_method="sequential")
-        return jax.tree.map(lambda x: factor * (x - 1), params)
+        params = after_wait(lambda: self._wait, params)
+        return jax.tree.map(lambda x: x - 1, params)
 
     def _compiled(self, name: str) -> tuple[Callable[..., Any], Any]:
         job, call = self._job, ALL_CALLS[name]
-        workers = dj.Workers(job.hubs if call.has_hubs else HOSTS)
+        workers = dj.Workers(job.hubs if call.has_hubs else job.workers)
         tx = call.make(job, job.rate)
 
         @workers.spmd
@@ -61,7 +55,11 @@ class Host:
             gradient = self._gradient
             if call.has_hubs:
                 gradient = dj.in_turns(gradient, active=dj.uses_gradient(tx, opt_state))
-            updates, opt_state = tx.update(gradient(params), opt_state, params)
+            factor = 1.0 + dj.worker_index(workers.axis_name)
+            grads = optax.tree.scale(factor, gradient(params))
+            if call.has_epochs:  # D-GraB takes those of two microbatches.
+                grads = jax.tree.map(lambda x: jnp.stack([x, x / 2]), grads)
+            updates, opt_state = tx.update(grads, opt_state, params)
             return optax.apply_updates(params, updates), opt_state
 
         params = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), job.task.shapes())

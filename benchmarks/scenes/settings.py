@@ -1,7 +1,9 @@
 """The scenes: a cluster, a task of the suite, and the calls that compete there."""
 
+import dataclasses
 import functools
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 import jax.numpy as jnp
@@ -9,15 +11,18 @@ import optax
 
 import decentral_jax as dj
 from benchmarks.scenes import rivals
-from experiments.suite import calls
+from experiments.suite import calls, program
 from experiments.suite.calls import CALLS, Call, Job, Rate
 from experiments.suite.optimizers import OPTIMIZERS, Optimizer
+from experiments.suite.tasks import TASKS
 
-HOSTS = 8
+HOSTS = 8  # in all scenes but one
 OPTIMIZER = "AdamW"
 COMPUTE = 0.05  # seconds for which a fast host waits in place of a gradient
-SLOWDOWN = 4  # of the second host of each rack, in the scene that has slow hosts
+SLOWDOWN = 4  # of the second host of each rack, in the scene with racks
 RATES = [[1.0, 1 / SLOWDOWN]] * (HOSTS // 2)
+ONE_SLOW_HOST = 1, 1, 1, 3
+EPOCH_STEPS = 50
 
 
 class Scene(NamedTuple):
@@ -25,11 +30,27 @@ class Scene(NamedTuple):
 
     cluster: str  # a real one with these proportions
     task: str
-    wiring: Literal["ring", "switch", "racks"]
-    transfer: float  # of one model in float32, over a limited link
     calls: tuple[str, ...]  # beside `RIVALS`
+    wiring: Literal["ring", "switch", "racks"] = "switch"
+    transfer: float = 0.0  # of one model in float32, over a limited link
     round_trip: float = 0.0
-    has_slow_hosts: bool = False
+    waits: tuple[float, ...] = (1,) * HOSTS  # for each host's gradient
+    rate: float | None = None  # the all-reduce's best, if it is not that of the suite
+    epochs: int = 0  # of few examples, whose train loss then counts
+    # The schedule is stretched over these multiples of the all-reduce's steps.
+    lengths: tuple[float, ...] = 1, 1.25, 1.6, 2.2, 3
+
+    def job(self, data_dir: Path) -> Job:
+        """Returns the all-reduce's run."""
+        task = TASKS[self.task](data_dir)
+        if self.rate is not None:
+            task = dataclasses.replace(task, rates={OPTIMIZER: self.rate})
+        if self.epochs:
+            steps = self.epochs * EPOCH_STEPS
+            task = dataclasses.replace(task, steps=steps, epochs=self.epochs)
+            examples = program.few_examples(Job(task, OPTIMIZER, len(self.waits)))
+            task = dataclasses.replace(task, test=examples)
+        return Job(task, OPTIMIZER, len(self.waits))
 
 
 def _after(mean: Callable[[Any], Any], job: Job, rate: Rate) -> Optimizer:
@@ -54,28 +75,45 @@ def _mll_sgd(job: Job, rate: Rate, skips: Any) -> Optimizer:
     return dj.mll_sgd(local, ring, tau=SLOWDOWN, q=1, rates=RATES, skips=skips)
 
 
+def master(job: Job, rate: Rate) -> Optimizer:
+    """APAM's master, for a task whose steps count single gradients."""
+    task = dataclasses.replace(job.task, steps=job.task.steps // job.workers)
+    optimizer = calls.plain(dataclasses.replace(job, task=task), rate)
+    return dj.comparison.as_master(optimizer, job.workers)
+
+
+def _apam(job: Job, rate: Rate) -> Optimizer:
+    trace = dj.traces.from_speeds(ONE_SLOW_HOST, job.task.steps, jitter=0.1)
+    return dj.asynchronous(master(job, rate), trace)
+
+
 _with = functools.partial
+APAM = "APAM"
+WITHOUT_SLOW_HOST = "pmean, fast hosts only"
 # The papers must beat the better of these two.
 BASELINES = "pmean", "ring, bfloat16"
 # These count as needing the all-reduce's steps.
 MEANS = {
     "pmean": Call(_with(_after, rivals.pmean)),
     "ring, bfloat16": Call(_with(_after, rivals.ring_in_bfloat16)),
-    "all-reduce, bfloat16": Call(_with(calls.all_reduce, wire_dtype="bfloat16")),
+    "all-reduce, bfloat16": CALLS["all-reduce-bfloat16"],
     "mean by gossip": Call(_with(_after, _by_neighbors)),
 }
 ALL_CALLS = MEANS | {
     "all-reduce, int4": CALLS["all-reduce-int4"],
     "send_less": CALLS["send_less-30"],
     "DeTAG": CALLS["DeTAG"],
-    "DeTAG, int4": CALLS["DeTAG-int4"],
+    "DeTAG, float32": CALLS["DeTAG-float32"],
     "DEF-A": CALLS["DEF-A"],
     "MLL-SGD, even": Call(_with(_mll_sgd, skips="even"), has_hubs=True),
     "MLL-SGD, random": Call(_with(_mll_sgd, skips="random"), has_hubs=True),
+    APAM: Call(_apam),
+    WITHOUT_SLOW_HOST: MEANS["pmean"],
+    "D-GraB": CALLS["D-GraB"],
 }
 RIVALS = *BASELINES, "all-reduce, bfloat16", "all-reduce, int4", "send_less"
 
-ON_RINGS = "mean by gossip", "DeTAG", "DeTAG, int4"
+ON_RINGS = "mean by gossip", "DeTAG", "DeTAG, float32"
 SCENES = {
     "narrow-ring": Scene(
         "125 million parameters, steps of 0.2 s, and a ring of 10 Gbit/s",
@@ -95,7 +133,6 @@ SCENES = {
     "narrow-switch": Scene(
         "125 million parameters, steps of 0.2 s, and 5 Gbit/s per host",
         task="LSTM",
-        wiring="switch",
         transfer=4,
         calls=("DEF-A",),
     ),
@@ -104,7 +141,21 @@ SCENES = {
         task="LSTM",
         wiring="racks",
         transfer=2,
-        has_slow_hosts=True,
+        waits=(1, SLOWDOWN) * (HOSTS // 2),
         calls=("MLL-SGD, even", "MLL-SGD, random"),
+    ),
+    "slow-host": Scene(
+        "three new GPUs and an old one, on a fast network",
+        task="LSTM",
+        waits=ONE_SLOW_HOST,
+        calls=(APAM, WITHOUT_SLOW_HOST),
+    ),
+    "many-epochs": Scene(
+        "a small data set on eight equal GPUs, with a fast network",
+        task="VAE",
+        rate=0.004,
+        epochs=40,
+        lengths=(0.4, 0.55, 0.75, 1, 1.5),
+        calls=("D-GraB",),
     ),
 }

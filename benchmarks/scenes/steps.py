@@ -1,39 +1,50 @@
-"""The steps that a call needs for the all-reduce's held-out loss, in a simulation."""
+"""The steps that a call needs for the all-reduce's loss, in a simulation."""
 
 import dataclasses
 import functools
 
 import numpy as np
 
-from benchmarks.scenes.settings import ALL_CALLS, HOSTS, MEANS, OPTIMIZER
+from benchmarks.scenes.settings import (
+    ALL_CALLS,
+    APAM,
+    EPOCH_STEPS,
+    MEANS,
+    WITHOUT_SLOW_HOST,
+    Scene,
+)
 from experiments.suite import program
 from experiments.suite.calls import Job
-from experiments.suite.tasks import Task
 
 SEEDS = 3
-# The schedule is stretched over these multiples of the all-reduce's steps.
-LENGTHS = 1, 1.25, 1.6, 2.2, 3
+
+
+def stretched(job: Job, name: str, steps: int) -> Job:
+    """Returns a call's run. A step of APAM has as many gradients as there are hosts."""
+    steps *= job.workers if name == APAM else 1
+    task = dataclasses.replace(job.task, steps=steps, epochs=steps // EPOCH_STEPS)
+    return Job(task, job.optimizer, job.workers - (name == WITHOUT_SLOW_HOST))
 
 
 @functools.cache
-def losses(task: Task, name: str, steps: int) -> np.ndarray:
+def losses(scene: Scene, job: Job, name: str, steps: int) -> np.ndarray:
     """Returns the loss of each seed, after a run with the all-reduce's settings."""
-    job = Job(dataclasses.replace(task, steps=steps), OPTIMIZER, HOSTS)
-    return program.train(job, ALL_CALLS[name], [job.rate], SEEDS).losses[0]
+    call = ALL_CALLS[name]._replace(has_epochs=bool(scene.epochs))
+    return program.train(stretched(job, name, steps), call, [job.rate], SEEDS).losses[0]
 
 
-def steps_to_loss(task: Task, name: str) -> float | None:
+def steps_to_loss(scene: Scene, job: Job, name: str) -> float | None:
     """Interpolates between two lengths of runs; None stands for more than the longest.
 
-    No call counts as needing fewer steps than the all-reduce.
+    No call counts as needing fewer steps than the shortest run.
     """
     if name in MEANS:
-        return task.steps
-    target = losses(task, "pmean", task.steps).mean()
+        return job.task.steps
+    target = losses(scene, job, "pmean", job.task.steps).mean()
     shorter = None
-    for length in LENGTHS:
-        steps = round(length * task.steps)
-        loss = losses(task, name, steps).mean()
+    for length in scene.lengths:
+        steps = round(length * job.task.steps)
+        loss = losses(scene, job, name, steps).mean()
         if loss <= target:
             if shorter is None:
                 return steps

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from benchmarks.scenes import rivals, steps
+from benchmarks.scenes.settings import SCENES
 from tests.support.paths import ROOT
 from tests.support.waiting import LONGEST_WAIT
 
@@ -27,11 +28,12 @@ def test_the_ring_gives_all_workers_the_same_mean(n):
     ("lag", "expected"), [(-50, 400), (50, 450), (300, 700), (900, None)]
 )
 def test_the_steps_are_interpolated_between_lengths(lag, expected, monkeypatch):
-    def losses(task, name, count):
+    def losses(scene, job, name, count):
         return np.full(3, -count + lag * (name != "pmean"), float)
 
     monkeypatch.setattr(steps, "losses", losses)
-    found = steps.steps_to_loss(types.SimpleNamespace(steps=400), "DEF-A")
+    job = types.SimpleNamespace(task=types.SimpleNamespace(steps=400))
+    found = steps.steps_to_loss(SCENES["narrow-switch"], job, "DEF-A")
     assert found == pytest.approx(expected)
 
 
