@@ -36,7 +36,7 @@ class Method:
     make: Callable[[Rate], Transformations]
     call: str | None = None  # the algorithm as code, if it only replaces `optimizer`
     sizes: Mapping[str, int] | None = None  # of its own workers, if it needs others
-    compresses: bool = False  # whether it is `send_less`
+    compresses: bool = False  # whether it sends two or four bits in two hops
     has_all_ticks: bool = False  # whether its master takes n gradients in one `update`
     orders_examples: bool = False
 
@@ -89,6 +89,7 @@ def recommended_on(
         f"{ALL_REDUCE} int4": Method(
             around(optimizer, four_bits),
             f'dj.all_reduce_sgd(optimizer, wire_dtype="int4"{axis})',
+            compresses=True,
         ),
         "DeTAG": Method(
             around(optimizer, lambda x: detag(x, ring, axis_name=axis_name)),

@@ -25,13 +25,21 @@ def _signs(_: WorkerAxis, x: jax.Array) -> jax.Array:
     return codec.decompress(key, codec.compress(key, x), x)
 
 
-# What workers do besides gossip, by its name in `Network.measured`: functions of the
+def _passed_on(axis: WorkerAxis, x: jax.Array) -> jax.Array:
+    own = np.eye(axis.size)
+    return mix(
+        x, topology.Topology((own + np.roll(own, 1, 0)) / 2), axis_name=axis.name
+    )
+
+
+# What all workers do together, by its name in `Network.measured`: functions of the
 # worker axis and an array with one row per worker, and how many times its bytes each of
 # n workers sends or compresses.
 OTHERS: dict[str, tuple[Callable, Callable[[int], float]]] = {
     "all-reduce": (lambda axis, x: axis.mean(x), lambda n: 2 * (n - 1) / n),
     "all-gather": (lambda axis, x: axis.gather(x[0]), lambda n: (n - 1) / n),
     "all-to-all": (lambda axis, x: axis.all_to_all(x), lambda n: (n - 1) / n),
+    "ppermute": (_passed_on, lambda _: 1.0),
     "sign": (_signs, lambda _: 1.0),
 }
 
@@ -39,7 +47,7 @@ OTHERS: dict[str, tuple[Callable, Callable[[int], float]]] = {
 def measure(workers: Workers, *, size: int = 1_000_000, repeats: int = 3) -> Network:
     """Measures the bandwidths and latencies between workers, with JAX's collectives.
 
-    It times messages between all pairs of workers, three collectives, and compression;
+    It times messages between all pairs of workers, four collectives, and compression;
     see :doc:`/slow_networks`. All processes must call this function together.
 
     Args:

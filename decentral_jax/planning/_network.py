@@ -22,11 +22,12 @@ class Network:
       num_workers: Number of workers. You need to pass it only if `bandwidth` and
         `latency` are both numbers.
       measured: An optional dictionary of timings, which `dj.planning.measure` fills in,
-        with the keys "all-reduce", "all-gather", "all-to-all", and "sign" (compressing
-        to one bit per entry, and back). Each timing is a pair `(seconds, speed)`: the
-        time for an almost empty array, and the further bytes that a worker sends or
-        compresses per second. Without timings, collectives follow from `bandwidth` and
-        `latency`, and compression takes no time.
+        with the keys "all-reduce", "all-gather", "all-to-all", "ppermute" (to the next
+        worker of a ring), and "sign" (compressing to one bit per entry, and back). Each
+        timing is a pair `(seconds, speed)`: the time for an almost empty array, and the
+        further bytes that a worker sends or compresses per second. Without timings,
+        collectives follow from `bandwidth` and `latency`, and compression takes no
+        time.
 
     Example:
       >>> import decentral_jax as dj
@@ -91,13 +92,21 @@ class Network:
         n, count = self.num_workers, collective.count
         if n == 1 or not count:
             return 0.0
+        ring = np.arange(n), (np.arange(n) + 1) % n
         if collective.kind == "ppermute":
             used = np.zeros((n, n))
             for sender, receiver in collective.pairs:
                 used[sender, receiver] = 1
             np.fill_diagonal(used, 0)
             degree = max(used.sum(0).max(), used.sum(1).max(), 1)
-            times = used * self.seconds(collective.bytes_sent / count)
+            size = collective.bytes_sent / count
+            times = used * self.seconds(size)
+            # A link is measured by a swap, which may wait twice as long as a message
+            # that goes one way. With more than one partner, gossip sends the latter.
+            is_swap = degree == 1 and (used == used.T).all()
+            if "ppermute" in self.measured and not is_swap:
+                least, speed = self.measured["ppermute"]
+                times *= (least + size / speed) / self.seconds(size)[ring].max()
             # The same messages may travel in several rounds.
             return float(max(times.sum(0).max(), times.sum(1).max()) * count / degree)
         if collective.kind in self.measured:
@@ -107,5 +116,4 @@ class Network:
         # messages of an all-to-all travel at the same time.
         turns = {"all-reduce": 2 * (n - 1), "all-to-all": 1}
         hops = turns.get(collective.kind, n - 1) * count
-        ring = np.arange(n), (np.arange(n) + 1) % n
         return float(hops * self.seconds(collective.bytes_sent / hops)[ring].max())

@@ -149,9 +149,10 @@ def plan(
 ) -> Plan:
     """Predicts the seconds to the same loss on a network, and names the call to take.
 
-    It compares an all-reduce, `dj.send_less`, and one worker alone by their time to
-    the all-reduce's final loss, without training. The steps that each needs are rough,
-    because they come from small models; `dj.compare` measures them for your program.
+    It compares all-reduces of 32, 16, and 4 bits, `dj.send_less`, and one worker alone
+    by their time to the all-reduce's final loss, without training. The steps that each
+    needs are rough, because they come from small models; `dj.compare` measures them for
+    your program.
 
     Args:
       params: One worker's parameters, as arrays or `jax.ShapeDtypeStruct`.
@@ -259,6 +260,13 @@ def _by_loss(
     # What the plain all-reduce refuses is bad input, so its errors end the plan.
     all_reduce = _all_reduce(run, optimizer)
     shares, left_out = {all_reduce: 1.0}, []
+    for wire_dtype in "bfloat16", "int4":
+        name = f"{ALL_REDUCE} {wire_dtype}"
+        try:
+            step = _rounded_all_reduce(run, name, optimizer, wire_dtype)
+            shares[step] = _to_loss.SHARE_OF_ROUNDED
+        except REFUSALS as error:
+            left_out.append((name, _reason(error)))
     by_ratio = _to_loss.SHARES_ON_DIFFERENT_DATA if different_data else _to_loss.SHARES
     for ratio, share in by_ratio.items():
         name = f"send_less, ratio {ratio}"
@@ -295,6 +303,16 @@ def _all_reduce(run: _Run, optimizer: OptimizerLike) -> PlannedStep:
     tx = all_reduce_sgd(optimizer)
     step = run.step(ALL_REDUCE, tx)
     call = "dj.all_reduce_sgd(optimizer)"
+    return dataclasses.replace(step, state=run.state_bytes(tx), call=call)
+
+
+def _rounded_all_reduce(
+    run: _Run, name: str, optimizer: OptimizerLike, wire_dtype: str
+) -> PlannedStep:
+    tx = all_reduce_sgd(optimizer, wire_dtype=wire_dtype)
+    compression = _seconds.compression_seconds(run.params, run.network)
+    step = run.step(name, tx, compression if wire_dtype == "int4" else 0.0)
+    call = f'dj.all_reduce_sgd(optimizer, wire_dtype="{wire_dtype}")'
     return dataclasses.replace(step, state=run.state_bytes(tx), call=call)
 
 

@@ -33,7 +33,7 @@ def seconds_per_step(
 
 
 def compression_seconds(params: Any, network: Network) -> float:
-    """Returns the seconds of `dj.send_less` per exchange, if the network has them."""
+    """Returns the seconds of an exchange of two or four bits, if they are measured."""
     _, speed = network.measured.get("sign", (0.0, math.inf))
     # A worker compresses its model once, and restores three: its own, the parts that it
     # receives, and the mean.

@@ -7,6 +7,9 @@ from typing import NamedTuple
 # learning rates, with eight workers.
 SHARES = {30: 0.93, 200: 0.68}
 SHARES_ON_DIFFERENT_DATA = {30: 0.68}
+# That of the all-reduce of four bits, on any data. The one of 16 bits is given no more,
+# so that a plan names neither for a gain within the noise of the suite.
+SHARE_OF_ROUNDED = 0.99
 
 # With a perfect network, n machines reach a loss in n ** SCALING times fewer steps than
 # one. From `benchmarks.race`, whose batches are so small that more of them help.

@@ -41,7 +41,7 @@ def of_text(call):
 @pytest.fixture(scope="module")
 def measured():
     names = "DeTAG", "send_less-30", "send_less-200", "different-data"
-    names += "all-reduce-int4", "DeTAG-int4"
+    names += "all-reduce-int4", "all-reduce-bfloat16", "DeTAG-float32"
     calls = [suite.BASELINES["all-reduce"], *map(suite.CALLS.get, names)]
     return {called(lambda call=call: call.make(SUITE_JOB, 0.1)) for call in calls}
 

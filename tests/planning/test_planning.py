@@ -160,6 +160,16 @@ def test_noise_does_not_make_links_free():
     np.testing.assert_allclose(bandwidth, [[0, 1e4 / 4e-3], [1e4 / 5e-3, 0]])
 
 
+def test_gossip_with_several_partners_has_the_time_of_a_measured_ring():
+    """The links were measured by swaps, which took twice as long."""
+    measured = {"ppermute": (LATENCY / 2, 2 * BANDWIDTH)}
+    network = planning.Network(BANDWIDTH, LATENCY, N, measured)
+    pairs = dj.topology.one_peer_hypercube(N)
+    algorithms = {"ring": dj.d_psgd(0.1, RING), "swaps": dj.d_psgd(0.1, pairs)}
+    plan = planning.plan(PARAMS, network, compute=0.5, algorithms=algorithms)
+    assert [x.exchange for x in plan] == pytest.approx([2 * MESSAGE / 2, MESSAGE])
+
+
 def test_measured_collectives_replace_the_ring():
     network = planning.Network(1e9, 0.0, N, {"all-reduce": (0.5, 1e6)})
     assert network.collective_seconds(ALL_REDUCE) == pytest.approx(2 * 0.5 + 3.0)
@@ -167,9 +177,10 @@ def test_measured_collectives_replace_the_ring():
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    ("different_data", "seconds"), [(False, [0, 3 / 2, 3 / 14, 0]), (True, [0, 6 / 4])]
+    ("different_data", "seconds"),
+    [(False, [0, 0, 3, 3 / 2, 3 / 14, 0]), (True, [0, 0, 3, 6 / 4])],
 )
-def test_only_send_less_pays_for_compression(different_data, seconds):
+def test_only_few_bits_pay_for_compression(different_data, seconds):
     """Each exchange handles three models, and six with the correction."""
 
     def exchanges(measured):
@@ -207,7 +218,7 @@ def test_measure_between_processes(capfd, tmp_path):
         "assert (found.latency[between] > 0).all(), found\n"
         "assert all(least > 0 and speed > 1e5\n"
         "           for least, speed in found.measured.values()), found\n"
-        "assert len(found.measured) == 4\n"
+        "assert len(found.measured) == 5\n"
         "print(f'sum {found.bandwidth.sum():.6g}')\n"
     )
     ended = launch.run([sys.executable, str(program)], processes=3)
