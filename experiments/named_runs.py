@@ -39,9 +39,13 @@ class Run(NamedTuple):
 _TRAINING = "d-grab --parts training --tasks"
 _LONGER = f"d-grab --parts training --data-dir {FOLDER} --methods D-GraB --tasks"
 _DELAY = "apam --parts delay --models"
-_DEFAULTS = "DeTAG send_less-30 send_less-200"
+_DEFAULTS = "DeTAG-float32 send_less-30 send_less-200"
 _ANY_OPTIMIZER = f"{_DEFAULTS} D2 MLL-SGD DiLoCo DiLoCo-4-bits PowerSGD"
 _LARGER = f"--tasks LSTM VAE --optimizers AdamW --calls {_DEFAULTS}"
+_FEW = (
+    "--tasks LSTM VAE --optimizers AdamW --factors 1 --calls "
+    "all-reduce-bfloat16 all-reduce-int4 DeTAG send_less-30"
+)
 
 
 def _claims(paper: str, *pictures: str) -> Run:
@@ -58,11 +62,19 @@ def _suite(options: str) -> Run:
 RUNS = {
     "suite": _suite(
         f"--optimizers AdamW SGD --calls {_ANY_OPTIMIZER} DeTAG-1 DEF-A worker_adamw "
-        "different-data streaming-30 flat-200 hubs master D-GraB"
+        "different-data streaming-30 flat-200 hubs D-GraB"
     ),
     "suite-optimizers": _suite(
         f"--optimizers Muon Lion AdaBelief Adafactor --calls {_ANY_OPTIMIZER}"
     ),
+    "suite-tuned": _suite(
+        "--factors 1 --calls DeTAG all-reduce-int4 master send_less-30 send_less-200"
+    ),
+    "suite-fine-tuning": _suite(
+        "--tasks fine-tuning --workers 4 --steps 80 --factors 1 --seeds 2 --calls "
+        "all-reduce-int4 send_less-30 send_less-200 DeTAG D2 DEF-A hubs MLL-SGD master"
+    ),
+    **{f"suite-{n}-workers": _suite(f"{_FEW} --workers {n}") for n in (2, 4)},
     "suite-microbatches": _suite(
         "--tasks ResNet ResNet-GroupNorm --calls D-GraB fixed-microbatches "
         "--factors 0.25"
