@@ -28,7 +28,7 @@ SEEDS = 3
 # A row that lacks the loss after so many times the all-reduce's steps ends there.
 LONGEST = 3
 COLUMNS = (
-    *("link", "row", "steps", "seconds", "error of dj.compare"),
+    *("link", "row", "steps", "seconds", "error of a step", "error of dj.compare"),
     *("with the stated link", "error of dj.planning.plan"),
 )
 
@@ -106,6 +106,7 @@ def rows_on(group: Group, name: str, steps: int) -> Iterator[list[str]]:
             row.method + " (named)" * (row == result.soonest),
             f"{over}{needed:.0f}",
             f"{over}{seconds:.1f}",
+            error(row.step_seconds, seconds / needed),
             *(error(x, measured) for x in predictions),
         ]
 

@@ -103,7 +103,6 @@ ALL_CALLS = MEANS | {
     "all-reduce, int4": CALLS["all-reduce-int4"],
     "send_less": CALLS["send_less-30"],
     "DeTAG": CALLS["DeTAG"],
-    "DeTAG, float32": CALLS["DeTAG-float32"],
     "DEF-A": CALLS["DEF-A"],
     "MLL-SGD, even": Call(_with(_mll_sgd, skips="even"), has_hubs=True),
     "MLL-SGD, random": Call(_with(_mll_sgd, skips="random"), has_hubs=True),
@@ -113,7 +112,7 @@ ALL_CALLS = MEANS | {
 }
 RIVALS = *BASELINES, "all-reduce, bfloat16", "all-reduce, int4", "send_less"
 
-ON_RINGS = "mean by gossip", "DeTAG", "DeTAG, float32"
+ON_RINGS = "mean by gossip", "DeTAG"
 SCENES = {
     "narrow-ring": Scene(
         "125 million parameters, steps of 0.2 s, and a ring of 10 Gbit/s",

@@ -160,7 +160,7 @@ def test_algorithms_send_half_the_bytes(name):
     params = {"a": jnp.zeros((4, 16)), "b": jnp.zeros(8)}
     half, full = (
         dj.communication_costs(tx[name], params, axis_sizes={"workers": N})
-        for tx in (optimizers(WIRE), optimizers(None))
+        for tx in (optimizers(WIRE), optimizers("float32"))
     )
     assert full.bytes_per_step > 0
     assert half.bytes_per_step == full.bytes_per_step / 2

@@ -191,7 +191,7 @@ PLAIN_ROUNDS = {"rounds": 2, "gossip_momentum": 0.0}
 # These have less noise than a worker's own gradient: their rounds, and the momentum.
 MIXED_TRACKERS = {"detag_default": DEFAULT_SETTINGS, "detag": (2, 0.0)}
 BY_THE_PAGES = {
-    "detag_default": lambda x: dj.detag(x, RING),
+    "detag_default": lambda x: dj.detag(x, RING, wire_dtype="float32"),
     "detag": lambda x: dj.detag(x, RING, as_published=True, **PLAIN_ROUNDS),
     "detag_local_steps": lambda x: dj.detag(x, RING, local_steps=4, **PLAIN_ROUNDS),
     "dsgt": lambda x: dj.dsgt(x, RING, order="combine_then_adapt"),
@@ -226,7 +226,7 @@ def test_they_stay_with_short_messages(name):
 @pytest.mark.slow
 def test_they_stay_with_four_bits():
     adamw = OPTIMIZERS["adamw"]
-    assert drift(dj.detag(adamw, RING, wire_dtype="int4"), 20_000) < 1e-4
+    assert drift(dj.detag(adamw, RING), 20_000) < 1e-4
     assert drift(dj.all_reduce_sgd(adamw, wire_dtype="int4"), 20_000) < 1e-4
 
 

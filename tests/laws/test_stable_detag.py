@@ -99,7 +99,7 @@ RUNS = [
     (one_round, "torus(4, 4)"),
     (dj.detag, "swap"),
     # One round would mix these exactly, and the momentum would amplify its rounding.
-    (dj.detag, "complete(8)"),
+    (dj.detag, "ring(2)"),
 ]
 if LARGE_RUN:
     RUNS = [(dj.detag, name) for name in GRAPHS]

@@ -4,7 +4,7 @@ import jax
 import pytest
 
 import decentral_jax as dj
-from decentral_jax.planning._to_loss import SCALING, SHARES
+from decentral_jax.planning._to_loss import SCALING, SHARE_OF_ROUNDED, SHARES
 
 PARAMS = jax.ShapeDtypeStruct((1_000_000,), "float32")
 ALL_REDUCE = "dj.all_reduce_sgd(optimizer)"
@@ -18,9 +18,9 @@ def plan_for(mbit, latency=0.0, compute=0.1, workers=8, measured=None, **options
 @pytest.mark.parametrize(
     ("link", "call"),
     [
-        ({"mbit": 10_000}, ALL_REDUCE),
+        ({"mbit": 100_000}, ALL_REDUCE),
         # Its steps take longer than those of send_less, but it needs fewer.
-        pytest.param({"mbit": 5000}, ALL_REDUCE, marks=pytest.mark.slow),
+        ({"mbit": 1000}, 'dj.all_reduce_sgd(optimizer, wire_dtype="int4")'),
         ({"mbit": 100}, "dj.send_less(optimizer, ratio=30)"),
         pytest.param(
             {"mbit": 5}, "dj.send_less(optimizer, ratio=200)", marks=pytest.mark.slow
@@ -51,7 +51,8 @@ def test_the_plan_names_one_call(link, call):
 
 def test_the_steps_follow_from_the_shares():
     plan = plan_for(100, num_steps=1000)
-    machines = 8, 8 ** SHARES[30], 8 ** SHARES[200], 1
+    rounded = 8**SHARE_OF_ROUNDED
+    machines = 8, rounded, rounded, 8 ** SHARES[30], 8 ** SHARES[200], 1
     for step, row, worth in zip(plan, plan.to_loss, machines, strict=True):
         assert row.name == step.name
         assert row.steps == round(1000 * (8 / worth) ** SCALING)

@@ -1,4 +1,4 @@
-"""The default DeTAG on a ring, in plain optax."""
+"""Our form of DeTAG on a ring, with exact messages, in plain optax."""
 
 import jax
 import optax
