@@ -3,6 +3,7 @@
 They have a white background of their own, so that dark themes show them, too.
 """
 
+import re
 from pathlib import Path
 
 import matplotlib
@@ -15,6 +16,15 @@ BLUE = "#1f4e79"
 LIGHT_BLUE = "#a9c8e8"
 ORANGE = "#d9822b"
 GRAY = "#7f8c9a"
+# For each scene of the results: its title, and its paper's call.
+SCENES = {
+    "narrow-ring": ("a ring of narrow links", "DeTAG"),
+    "distant-ring": ("a ring of distant links", "DeTAG"),
+    "narrow-switch": ("narrow links to a switch", "DEF-A"),
+    "racks": ("racks, with slow hosts", "MLL-SGD, even"),
+    "slow-host": ("one slow host of four", "APAM"),
+    "many-epochs": ("many epochs", "D-GraB"),
+}
 
 
 def draw_all(folder: Path) -> None:
@@ -26,6 +36,7 @@ def draw_all(folder: Path) -> None:
         draw_gossip,
         draw_topologies,
         draw_folding,
+        draw_scenes,
     )
     with matplotlib.rc_context({"font.size": 9, "svg.hashsalt": "decentral_jax"}):
         for draw in drawings:
@@ -68,6 +79,40 @@ def draw_step_time() -> plt.Figure:
         ax.invert_yaxis()
     legend = axes[0].get_legend_handles_labels()
     figure.legend(*legend, loc="outside upper center", ncols=2, frameon=False)
+    return figure
+
+
+def scene_speedups() -> dict[str, dict[str, float]]:
+    """Returns those of the page of results, without runs that missed the loss."""
+    page = Path(__file__).with_name("results.md").read_text("utf-8")
+    table = page.partition("<!-- tested: scenes -->\n")[2].partition("\n\n")[0]
+    head, _, *rows = (re.split(r" *\| *", x)[1:-1] for x in table.splitlines())
+    speedups = {}
+    for scene in SCENES:
+        cells = {row[0]: row[head.index(scene)].partition(" ")[0] for row in rows}
+        seconds = {call: int(x) for call, x in cells.items() if x.isdigit()}
+        to_beat = min(seconds.pop("pmean"), seconds.pop("ring, bfloat16"))
+        speedups[scene] = {call: to_beat / x for call, x in seconds.items()}
+    return speedups
+
+
+def draw_scenes() -> plt.Figure:
+    """Draws the speedup of each paper in its scene, beside that of its best rival."""
+    figure, axes = plt.subplots(len(SCENES), figsize=(6.4, 3.8), layout="constrained")
+    for ax, (scene, speedups) in zip(axes, scene_speedups().items(), strict=True):
+        title, call = SCENES[scene]
+        paper = call.partition(",")[0]
+        rival = max((x for x in speedups if not x.startswith(paper)), key=speedups.get)
+        lengths = speedups[call], speedups[rival]
+        bars = ax.barh([paper, rival], lengths, color=[BLUE, LIGHT_BLUE])
+        ax.bar_label(bars, fmt="%.1f", padding=4)
+        ax.axvline(1, color=ORANGE, linewidth=1, zorder=0)
+        ax.set_ylabel(title, rotation=0, ha="right", va="center", weight="bold")
+        ax.set(xlim=(0, 3), xticks=[], frame_on=False)
+        ax.tick_params(left=False)
+        ax.invert_yaxis()
+    axes[-1].set_xticks([1], ["no speedup"])
+    figure.align_ylabels()
     return figure
 
 

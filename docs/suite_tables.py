@@ -6,11 +6,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from experiments.pages import rows_of
+from experiments.suite.calls import BASELINES
 from experiments.suite.tasks import SEEN_OPTIMIZERS, SEEN_TASKS
 from experiments.text_table import Table
 
 DOCS = Path(__file__).resolve().parent
-MAIN = "suite", "suite-optimizers"
+BOTH_RATES = "suite", "suite-optimizers"
+MAIN = "suite-tuned", *BOTH_RATES
 
 
 class Cell(NamedTuple):
@@ -40,14 +42,15 @@ class Cell(NamedTuple):
 # The situation, the call as the guide shows it, and its name in the suite.
 ADVICE = [
     (
-        "Bytes are scarce.",
-        "[`dj.send_less(optimizer, ratio=30)`](slow_networks.md)",
-        "send_less-30",
+        "Bytes are scarce. The workers' data may differ.",
+        '[`dj.all_reduce_sgd(optimizer, wire_dtype="int4")`]'
+        "(reference/compression.md#four-and-eight-bits)",
+        "all-reduce-int4",
     ),
     (
-        "The network is so slow that the planner names this ratio.",
-        "[`dj.send_less(optimizer, ratio=200)`](slow_networks.md#pick-a-ratio)",
-        "send_less-200",
+        "Four bits are still too many.",
+        "[`dj.send_less(optimizer, ratio=30)`](slow_networks.md)",
+        "send_less-30",
     ),
     (
         "Workers reach only their neighbors. Their data may differ.",
@@ -55,14 +58,14 @@ ADVICE = [
         "DeTAG",
     ),
     (
-        "The same, with similar data and a quarter of the bytes.",
+        "The same, with similar data, and one round per step.",
         "[`dj.d2(dj.for_workers(optimizer), ring.lazy(0.75))`]"
         "(reference/algorithms.md)",
         "D2",
     ),
     (
         "Bytes are scarce, and you can only all-reduce.",
-        "[DEF-A](papers/def.md#with-adamw) with `dj.for_workers`, without momentum",
+        "[DEF-A](papers/def.md#with-adamw), without momentum",
         "DEF-A",
     ),
     (
@@ -79,11 +82,11 @@ ADVICE = [
     ),
     (
         "A few workers are slow, on a fast network.",
-        "[a master with `dj.weight_prediction`](papers/apam.md#with-adamw)",
+        "[APAM, with `dj.comparison.as_master`](papers/apam.md#with-adamw)",
         "master",
     ),
 ]
-ANY_OPTIMIZER = "DeTAG", "send_less-30", "send_less-200", "D2", "MLL-SGD"
+ANY_OPTIMIZER = "DeTAG-float32", "send_less-30", "send_less-200", "D2", "MLL-SGD"
 RIVALS = "DiLoCo", "DiLoCo-4-bits", "PowerSGD"
 
 
@@ -93,8 +96,10 @@ def cells(*runs: str) -> list[Cell]:
 
 
 def counted(call: str) -> list[Cell]:
-    """Returns the cells of a call that have a share."""
-    return [x for x in cells(*MAIN) if x.call == call and x.share != "none"]
+    """Returns the cells of a call that have a share, from its newest run."""
+    newest = [x for x in cells(MAIN[0]) if x.call == call]
+    chosen = newest or cells(*BOTH_RATES)
+    return [x for x in chosen if x.call == call and x.share != "none"]
 
 
 def at_tuned_rate(chosen: Sequence[Cell]) -> list[Cell]:
@@ -134,13 +139,16 @@ def _grid(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def advice() -> str:
     """Returns the guide's table."""
+    fine_tuning = {x.call: _percent(x.share) for x in cells("suite-fine-tuning")}
     rows = []
     for situation, shown, call in ADVICE:
         chosen = at_tuned_rate(counted(call))
         lowest = worst(chosen)
         share = f"{_percent(lowest.share)}: {lowest.task}, {lowest.optimizer}"
-        rows.append([situation, shown, _percent(median(chosen)), share, _sent(chosen)])
-    return _grid(("your situation", "call", "median share %", "worst", "sent"), rows)
+        shares = _percent(median(chosen)), share, fine_tuning[call]
+        rows.append([situation, shown, *shares, _sent(chosen)])
+    head = "your situation", "call", "median share %", "worst", "fine-tuning", "sent"
+    return _grid(head, rows)
 
 
 def summary() -> str:
@@ -153,11 +161,12 @@ def summary() -> str:
     rows = []
     for call in names:
         chosen = counted(call)
-        if not call.startswith(("one worker", "all-reduce")):
+        if call.removesuffix(", epochs") not in BASELINES:
             unseen = [x for x in chosen if not x.is_seen]
             shares = both(chosen), both(unseen) if unseen else ""
-            tuned = both(at_tuned_rate(chosen))
-            rows.append([call, tuned, *shares, str(len(chosen)), _sent(chosen)])
+            if (tuned := at_tuned_rate(chosen)) == chosen:
+                shares = "", ""
+            rows.append([call, both(tuned), *shares, str(len(chosen)), _sent(chosen)])
     head = "call", "tuned rate", "both rates", "both, unseen", "cells", "sent"
     return _grid(head, rows)
 
@@ -179,7 +188,9 @@ def _by_row(
 def shares() -> str:
     """Returns each share of the calls for any optimizer, and of the best rival."""
     best_rival = max(RIVALS, key=lambda call: median(counted(call)))
-    return _by_row(cells(*MAIN), [*ANY_OPTIMIZER, best_rival], lambda x: x.program)
+    return _by_row(
+        cells(*BOTH_RATES), [*ANY_OPTIMIZER, best_rival], lambda x: x.program
+    )
 
 
 def microbatches() -> str:
@@ -191,6 +202,17 @@ def microbatches() -> str:
             share = f"{_percent(x.share)} ± {_percent(x.error)}"
             rows.setdefault(x.task, [x.task]).append(share)
     return _grid(["", *calls], rows.values())
+
+
+def few_workers() -> str:
+    """Returns the shares with two and with four workers."""
+    chosen = [
+        x._replace(task=f"{x.task}, {n} workers")
+        for n in (2, 4)
+        for x in cells(f"suite-{n}-workers")
+    ]
+    calls = "all-reduce-bfloat16", "all-reduce-int4", "DeTAG", "send_less-30"
+    return _by_row(chosen, calls, lambda x: x.task)
 
 
 def larger() -> str:
@@ -205,5 +227,8 @@ def larger() -> str:
 
 TABLES = {
     "advice": advice,
-    **{f"suite_{x.__name__}": x for x in (summary, shares, microbatches, larger)},
+    **{
+        f"suite_{x.__name__}": x
+        for x in (summary, shares, microbatches, few_workers, larger)
+    },
 }

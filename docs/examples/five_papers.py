@@ -73,9 +73,9 @@ def schedule(rate, steps):
     return lambda step: rate * shape(step)
 
 
-def adamw(rate, steps, b1=0.9):
+def adamw(rate, steps):
     """Returns the optimizer of an all-reduce."""
-    return optax.adamw(schedule(rate, steps), b1=b1, **SETTINGS)
+    return optax.adamw(schedule(rate, steps), **SETTINGS)
 
 
 def clipped(optimizer):
@@ -96,8 +96,8 @@ def detag(rate, steps):
 def def_a(rate, steps):
     """Workers send one entry in 16. The residual takes the place of the momentum."""
     block = dj.compression.random_block(16)
-    optimizer = dj.for_workers(clipped(adamw(rate, steps, b1=0.0)))
-    return dj.detached_sgd(optimizer, block, variant="DEF-A")
+    optimizer = dj.comparison.without_momentum(clipped(adamw(rate, steps)))
+    return dj.detached_sgd(dj.for_workers(optimizer), block, variant="DEF-A")
 
 
 def d_grab(rate, steps, steps_per_epoch):
@@ -106,10 +106,9 @@ def d_grab(rate, steps, steps_per_epoch):
     return optax.chain(order, clipped(adamw(rate, steps)))
 
 
-def master(rate, ticks):
+def master(rate, steps):
     """The optimizer of an asynchronous master, also for `dj.engine.run`."""
-    optimizer = clipped(adamw(rate / 4, ticks, b1=0.9 ** (1 / WORKERS)))
-    return dj.weight_prediction(optimizer, steps=4 * (WORKERS - 1))
+    return dj.comparison.as_master(clipped(adamw(rate, steps)), WORKERS)
 
 
 def arrivals(steps):
@@ -119,8 +118,7 @@ def arrivals(steps):
 
 def apam(rate, steps):
     """Simulates that master, which takes a step for each gradient of each worker."""
-    trace = arrivals(steps)
-    return dj.asynchronous(master(rate, len(trace)), trace)
+    return dj.asynchronous(master(rate, steps), arrivals(steps))
 
 
 def mll_sgd(rate, steps):

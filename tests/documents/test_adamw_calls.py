@@ -100,29 +100,23 @@ def test_the_comparison_recommends_measured_calls(method, name):
 def test_the_readme_has_the_measured_shares(monkeypatch):
     monkeypatch.syspath_prepend(DOCS)
     tables = importlib.import_module("suite_tables")
-    cells = tables.at_tuned_rate(tables.counted("DeTAG"))
-    detag = [
-        f"{x:.0f}" for x in (tables.median(cells), float(tables.worst(cells).share))
-    ]
-    pattern = r"median share of (\d+) and a worst one of (\d+) at the ratio 30"
-    send_less = re.findall(pattern, marked("send-less-shares"))[0]
-    assert re.findall(r"(\d+)%", marked("readme-shares")) == [*detag, *send_less]
+    expected = []
+    for call in "all-reduce-int4", "DeTAG", "send_less-30":
+        cells = tables.at_tuned_rate(tables.counted(call))
+        expected += [tables.median(cells), float(tables.worst(cells).share)]
+    found = re.findall(r"(\d+)%", marked("readme-shares"))
+    assert found == [f"{x:.0f}" for x in expected]
 
 
-def test_the_readme_has_the_measured_speedups():
-    def rows(name):
-        lines = marked(name).strip().splitlines()
-        return [[x.strip() for x in line.split("|")[1:-1]] for line in lines]
-
-    (_, *scenes), _, *measured = rows("scenes")
-    shown = rows("readme-scenes")[2:]
-    assert len(shown) == len(scenes) - 1
-    for scene, call, *speedups in shown:
-        column = 1 + scenes.index(scene.split(",")[0])
-        seconds = {x[0]: re.match(r"\d*", x[column])[0] for x in measured}
-        to_beat = min(int(seconds[x]) for x in ("pmean", "ring, bfloat16"))
-        found = [to_beat / int(seconds[x]) for x in (call, "all-reduce, int4")]
-        assert [*map(float, speedups)] == pytest.approx(found, abs=0.06)
+def test_the_pages_have_the_measured_speedups(monkeypatch):
+    monkeypatch.syspath_prepend(DOCS)
+    drawings = importlib.import_module("drawings")
+    speedups = drawings.scene_speedups()
+    pages = {"distant-ring": "detag", "racks": "mll_sgd", "slow-host": "apam"}
+    for scene, page in pages.items():
+        speedup = speedups[scene][drawings.SCENES[scene][1]]
+        text = (DOCS / "papers" / f"{page}.md").read_text("utf-8")
+        assert f"[{speedup:.1f} times as fast" in text
 
 
 def test_the_planner_has_the_measured_shares(monkeypatch):
@@ -133,4 +127,5 @@ def test_the_planner_has_the_measured_shares(monkeypatch):
         return round(tables.median(tables.at_tuned_rate(tables.counted(call)))) / 100
 
     assert {x: share(f"send_less-{x}") for x in (30, 200)} == _to_loss.SHARES
+    assert share("all-reduce-int4") == _to_loss.SHARE_OF_ROUNDED
     assert {30: share("different-data")} == _to_loss.SHARES_ON_DIFFERENT_DATA

@@ -113,7 +113,11 @@ def test_a_large_graph_gets_nearly_the_same_rounds_without_eigenvalues(
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", GRAPHS, ids=str)
 def test_the_default_form_converges_at_nearly_the_limit_of_one_worker(topology):
-    path = path_of(dj.detag(1.9, topology), topology.num_workers, 3000)
+    n = topology.num_workers
+    path = path_of(dj.detag(1.9, topology, wire_dtype="float32"), n, 3000)
+    assert abs(path[:, -1]).max() < 1e-3
+    # With four bits, the models take as many rounds in four times the steps.
+    path = path_of(dj.detag(1.9, topology), n, 4 * 3000)
     assert abs(path[:, -1]).max() < 1e-3
 
 

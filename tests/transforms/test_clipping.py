@@ -16,7 +16,7 @@ GRADS = [
 ROWS = jax.P("workers", None, "model"), jax.P("workers", "model")
 ALGORITHMS = {
     "all_reduce_sgd": dj.all_reduce_sgd,
-    "detag": lambda x: dj.detag(x, dj.topology.path(2)),
+    "detag": lambda x: dj.detag(x, dj.topology.path(2), wire_dtype="float32"),
     "detag, local steps": lambda x: dj.detag(x, dj.topology.path(2), local_steps=2),
     "asynchronous": lambda x: dj.asynchronous(x, dj.traces.round_robin(2, 4)),
 }

@@ -52,7 +52,7 @@ OPTIMIZERS = {
     "reshaped": per_leaf(lambda g: g / jnp.abs(g.T.reshape(-1, 1)).max()),
 }
 ALGORITHMS = {
-    "detag": lambda x: dj.detag(x, RING),
+    "detag": lambda x: dj.detag(x, RING, wire_dtype="float32"),
     "asynchronous": lambda x: dj.asynchronous(x, dj.traces.round_robin(2, 8)),
     "outer": lambda x: dj.diloco(0.1, period=2, outer=x),
     "nested": lambda x: dj.local_sgd(dj.all_reduce_sgd(x), period=2),
@@ -189,7 +189,7 @@ def test_muon_gathers_its_matrices():
         optax.chain(optax.clip_by_global_norm(1.0), dj.d_psgd(0.1, RING)),
         optax.apply_if_finite(dj.d_psgd(0.1, RING), 3),
         optax.flatten(dj.all_reduce_sgd(CLIPPED)),
-        dj.detag(optax.flatten(optax.lamb(0.1)), RING),
+        dj.detag(optax.flatten(optax.lamb(0.1)), RING, wire_dtype="float32"),
         dj.local_sgd(optax.chain(dj.average_gradients(), CLIPPED), period=2),
     ],
 )

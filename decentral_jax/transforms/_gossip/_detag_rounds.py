@@ -85,6 +85,8 @@ def stable_mixing(
     """
     if rounds is not None:
         rounds = check_int("rounds", rounds, minimum=1)
+    if isinstance(gossip_momentum, jax.Array):
+        period = 1  # Its value is unknown, and may not bear a longer one.
     if gossip_momentum is None or isinstance(gossip_momentum, jax.Array):
         momenta = momentum(topology) * MOMENTUM_FRACTIONS
     else:
