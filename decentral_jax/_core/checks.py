@@ -275,7 +275,8 @@ def check_nobody_missing(extra_args: Mapping[str, Any], who: str) -> None:
         raise ValueError(
             f"{who} cannot leave workers out, but received active: call update "
             "without it, or use gossip, track_gradients, accelerated_tracking, "
-            "compressed_gossip, or average_parameters without exchange."
+            "compressed_gossip, average_gradients, or average_parameters without "
+            "exchange."
         )
 
 

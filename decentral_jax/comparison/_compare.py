@@ -86,7 +86,8 @@ def compare(
       examples: The whole training set, in the form of a batch, for D-GraB.
       higher_is_better: Whether `evaluate` returns a score, such as an accuracy.
       network: A `dj.planning.Network`. With it, the comparison also shows the time to
-        the all-reduce's loss, and names one call.
+        the all-reduce's loss, and names one call. The default `methods` then include an
+        all-reduce in bfloat16.
       compute: With `network`, the seconds that one worker computes per step.
       workers: The workers. The default is eight, or as many as `network` has.
       steps: Number of steps in a run. The default is the length of `batches`.
@@ -144,6 +145,9 @@ def compare(
         required |= _methods.own_methods(methods)
     optimizers = _checked_optimizers(required, checked_rates[0])
     rows: dict[str, Method | str] = dict(required)
+    if methods is None and link is not None:  # Only its time is of interest.
+        half = _methods.rounded_all_reduce(optimizer, "bfloat16", workers.axis_name)
+        rows[f"{_methods.ALL_REDUCE} bfloat16"] = half
     if methods is None:
         rows |= _methods.recommended_on(
             optimizer, n, workers.axis_name, [_methods.RATIO]

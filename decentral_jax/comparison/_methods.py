@@ -82,15 +82,8 @@ def recommended_on(
             compresses=True,
         )
 
-    four_bits = functools.partial(
-        all_reduce_sgd, wire_dtype="int4", axis_name=axis_name
-    )
     methods = {
-        f"{ALL_REDUCE} int4": Method(
-            around(optimizer, four_bits),
-            f'dj.all_reduce_sgd(optimizer, wire_dtype="int4"{axis})',
-            compresses=True,
-        ),
+        f"{ALL_REDUCE} int4": rounded_all_reduce(optimizer, "int4", axis_name),
         "DeTAG": Method(
             around(optimizer, lambda x: detag(x, ring, axis_name=axis_name)),
             f"dj.detag(optimizer, dj.topology.ring({num_workers}){axis})",
@@ -101,6 +94,16 @@ def recommended_on(
         name = "send_less" if ratio == RATIO else f"send_less {ratio:g}"
         methods[name] = with_ratio(ratio)
     return methods
+
+
+def rounded_all_reduce(
+    optimizer: Optimizer, wire_dtype: str, axis_name: AxisName
+) -> Method:
+    """Returns the user's optimizer after an all-reduce with shorter messages."""
+    wrap = functools.partial(all_reduce_sgd, wire_dtype=wire_dtype, axis_name=axis_name)
+    arguments = f'wire_dtype="{wire_dtype}"{axis_argument(axis_name)}'
+    call = f"dj.all_reduce_sgd(optimizer, {arguments})"
+    return Method(around(optimizer, wrap), call, compresses=wire_dtype == "int4")
 
 
 def baselines(optimizer: Optimizer, workers: Workers) -> dict[str, Method]:

@@ -26,6 +26,7 @@ SPIKES = {"float32": 1e9, "bfloat16": 1e3}
 REFUSING = [name for name, x in ALGORITHMS.items() if not x.takes_active]
 ACCEPTING = [name for name in CENTRAL if name not in REFUSING]
 ACCEPTING += "dsgt_schedule", "beer", "diloco_streaming"
+ACCEPTING += "all_reduce_sgd", "all_reduce_int4"
 FORGETTING = [name for name, x in ALGORITHMS.items() if x.forgets]
 
 

@@ -1087,6 +1087,7 @@ _mark(
     *("detag_exact", "detag_exact_lazy", "detag_exact_given"),
     *("detag_default", "detag_int8", "detag_local_steps"),
     *("worker_adamw", "for_workers"),
+    *("all_reduce_sgd", "all_reduce_int4", "all_reduce_int8", "sgd_ia"),
     takes_active=True,
 )
 _mark("slowmo", "diloco", "diloco_fragments", takes_active=True, forgets=True)

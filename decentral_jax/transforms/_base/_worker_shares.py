@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
-from decentral_jax._core.checks import check_weight
+from decentral_jax._core.checks import check_active, check_weight
 from decentral_jax._core.numbers import PyTree, weighted, widest
 
 
@@ -23,15 +23,23 @@ def times_share(
 
 
 def weighted_gradients(
-    gradients: PyTree, worker_weight: jax.typing.ArrayLike | None, axis_name: AxisName
+    gradients: PyTree,
+    worker_weight: jax.typing.ArrayLike | None,
+    axis_name: AxisName,
+    active: jax.typing.ArrayLike | None = None,
 ) -> PyTree:
     """Scales a worker's gradients by its share of this step's `worker_weight`.
 
     This suits an algorithm whose optimizer sees a mean over the workers. A worker's own
     Adam would cancel the factor. Gradients of weight 0 become 0, even if they are NaN.
     The shares take an all-reduce of one number; without a weight, nothing happens.
+    A worker that is not `active` has the weight 0.
     """
-    if worker_weight is None:
+    if worker_weight is None and active is None:
         return gradients
-    weight = check_weight("worker_weight", worker_weight)
+    weight = check_weight(
+        "worker_weight", 1.0 if worker_weight is None else worker_weight
+    )
+    if active is not None:
+        weight = jnp.where(check_active(active), weight, 0)
     return times_share(gradients, weight, axis_name, if_all_zero=0)[0]

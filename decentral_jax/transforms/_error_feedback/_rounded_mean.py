@@ -50,10 +50,12 @@ def rounded_mean(
         residual = jax.tree.map(wide_zeros, params.fast if has_two else params)
         return ResidualState(jnp.zeros([], jnp.int32), residual, ())
 
-    def update_fn(updates, state, params, *, worker_weight=None, **extra_args):
+    def update_fn(
+        updates, state, params, *, active=None, worker_weight=None, **extra_args
+    ):
         axis = WorkerAxis.bind(axis_name)
         gradients = jax.tree.map(wide, updates)
-        gradients = weighted_gradients(gradients, worker_weight, axis_name)
+        gradients = weighted_gradients(gradients, worker_weight, axis_name, active)
         gradients, residuals = axis.varying((gradients, state.residual))
         cut, restore = in_blocks(gradients, residuals)
         blocks = _two_hops(cut(gradients), cut(residuals), bits, axis)
@@ -67,6 +69,7 @@ def rounded_mean(
         update_fn,
         like="residual",
         needs_params=False,
+        active=True,
         weighted=True,
     )
 
