@@ -35,8 +35,8 @@ class Cell(NamedTuple):
 
     @property
     def program(self) -> str:
-        """The task and the optimizer, with a mark if they are unseen."""
-        return f"{self.task}, {self.optimizer}" + " †" * (not self.is_seen)
+        """The task and the optimizer."""
+        return f"{self.task}, {self.optimizer}"
 
 
 # The situation, the call as the guide shows it, and its name in the suite.
@@ -86,8 +86,6 @@ ADVICE = [
         "master",
     ),
 ]
-ANY_OPTIMIZER = "DeTAG-float32", "send_less-30", "send_less-200", "D2", "MLL-SGD"
-RIVALS = "DiLoCo", "DiLoCo-4-bits", "PowerSGD"
 
 
 def cells(*runs: str) -> list[Cell]:
@@ -185,25 +183,6 @@ def _by_row(
     return _grid(["", *calls], rows)
 
 
-def shares() -> str:
-    """Returns each share of the calls for any optimizer, and of the best rival."""
-    best_rival = max(RIVALS, key=lambda call: median(counted(call)))
-    return _by_row(
-        cells(*BOTH_RATES), [*ANY_OPTIMIZER, best_rival], lambda x: x.program
-    )
-
-
-def microbatches() -> str:
-    """Returns the shares of D-GraB and of its control, with each normalization."""
-    calls = "D-GraB", "fixed-microbatches"
-    rows: dict[str, list[str]] = {}
-    for x in cells("suite-microbatches"):
-        if x.call in calls:
-            share = f"{_percent(x.share)} ± {_percent(x.error)}"
-            rows.setdefault(x.task, [x.task]).append(share)
-    return _grid(["", *calls], rows.values())
-
-
 def few_workers() -> str:
     """Returns the shares with two and with four workers."""
     chosen = [
@@ -221,14 +200,12 @@ def larger() -> str:
     chosen = [
         x._replace(task=f"{x.task}, {runs[run]}") for run in runs for x in cells(run)
     ]
-    calls = *ANY_OPTIMIZER[:3], "flat-200", "ring", "one-peer"
+    calls = "DeTAG-float32", "send_less-30", "send_less-200"
+    calls += "flat-200", "ring", "one-peer"
     return _by_row(chosen, calls, lambda x: x.task)
 
 
 TABLES = {
     "advice": advice,
-    **{
-        f"suite_{x.__name__}": x
-        for x in (summary, shares, microbatches, few_workers, larger)
-    },
+    **{f"suite_{x.__name__}": x for x in (summary, few_workers, larger)},
 }

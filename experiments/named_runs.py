@@ -61,7 +61,7 @@ def _suite(options: str) -> Run:
 
 RUNS = {
     "suite": _suite(
-        f"--optimizers AdamW SGD --calls {_ANY_OPTIMIZER} DeTAG-1 DEF-A worker_adamw "
+        f"--optimizers AdamW SGD --calls {_ANY_OPTIMIZER} DEF-A worker_adamw "
         "different-data streaming-30 flat-200 hubs D-GraB"
     ),
     "suite-optimizers": _suite(

@@ -73,14 +73,6 @@ def detag(job: Job, rate: Rate, **options: Any) -> Optimizer:
     return dj.detag(plain(job, rate), dj.topology.ring(job.workers), **options)
 
 
-def detag_with_one_round(job: Job, rate: Rate) -> Optimizer:
-    """DeTAG with one exact round, whose tracker so keeps some noise."""
-    ring = dj.topology.ring(job.workers)
-    return dj.detag(
-        dj.for_workers(plain(job, rate)), ring, rounds=1, wire_dtype="float32"
-    )
-
-
 def send_less(job: Job, rate: Rate, **options: Any) -> Optimizer:
     """Compressed changes of the models, every few steps."""
     return dj.send_less(plain(job, rate), num_steps=job.task.steps, **options)
@@ -211,7 +203,6 @@ CALLS = {
     "DeTAG-float32": Call(_with(detag, wire_dtype="float32"), _any_job),
     "all-reduce-int4": Call(_with(all_reduce, wire_dtype="int4"), _any_job),
     "all-reduce-bfloat16": Call(_with(all_reduce, wire_dtype="bfloat16"), _any_job),
-    "DeTAG-1": Call(detag_with_one_round, _has_adamw_or_sgd),
     "send_less-30": Call(_with(send_less, ratio=30)),
     "send_less-200": Call(_with(send_less, ratio=200)),
     "streaming-30": Call(_with(send_less, ratio=30, streaming=True), _is_usual),
