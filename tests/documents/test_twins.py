@@ -44,7 +44,7 @@ def assert_same(library, plain):
 
 @pytest.mark.parametrize("optimizer", [optax.sgd(0.1, 0.5), optax.adam(0.1)])
 def test_default_detag(layout, optimizer):
-    options = {"rounds": 3, "gossip_momentum": 0.2, "wire_dtype": "float32"}
+    options = {"rounds": 3, "gossip_momentum": 0.2, "wire_dtype": "float64"}
     tx = dj.detag(optimizer, dj.topology.ring(8), **options)
     assert_same(trained(tx, layout), trained(twin("detag")(optimizer, 3, 0.2), layout))
 
