@@ -25,6 +25,7 @@ from decentral_jax._core.numbers import (
     weighted,
     widest,
 )
+from decentral_jax._core.varying import barrier
 from decentral_jax._core.wording import counted
 from decentral_jax.topology import (
     AnyTopology,
@@ -153,7 +154,11 @@ def mix_differences(
         return tree
     if bits := integer_bits(wire_dtype):
         sent = jax.tree.map(lambda x: encoded(x.reshape(-1, BLOCK), bits), tree)
-        return _sum_of_differences(tree, sent, topology, axis, step, active)
+        if axis.num_devices > 1:
+            return _sum_of_differences(tree, sent, topology, axis, step, active)
+        # No message leaves the device, so decode each once, and not for each neighbor.
+        seen = barrier(jax.tree.map(_opened, tree, sent))
+        return mix_differences(seen, topology, axis_name, step, active)
     tree, like, unpack = packed_for_gossip(tree, like, axis)
     if wire_dtype is not None:
         like = sent_dtypes(like, wire_dtype)
@@ -186,6 +191,12 @@ def mix_differences(
     return unpack(_by_round(one_round, topology, axis, step))
 
 
+def _opened(like: jax.Array, message: jax.Array | Message) -> jax.Array:
+    if isinstance(message, Message):
+        return decoded(message, like.dtype).reshape(like.shape)
+    return message.astype(like.dtype)
+
+
 def _sum_of_differences(
     tree: PyTree,
     sent: PyTree,
@@ -203,16 +214,11 @@ def _sum_of_differences(
         active = _check_active(topology, active)
         share = active.astype(jax.tree.leaves(sent)[0].dtype)
 
-    def opened(message: jax.Array | Message, x: jax.Array) -> jax.Array:
-        if isinstance(message, Message):
-            return decoded(message, x.dtype).reshape(x.shape)
-        return message.astype(x.dtype)
-
     def subtract_own(payload):
         others, share = payload
 
         def subtract(x, other, own):
-            difference = opened(other, x) - opened(own, x)
+            difference = _opened(x, other) - _opened(x, own)
             # `where` instead of a product: a missing worker may hold inf or NaN.
             return difference if share is None else jnp.where(share > 0, difference, 0)
 

@@ -150,9 +150,21 @@ def test_the_models_of_detag_mix_more_often_where_they_must():
         return dj.communication_costs(tx, jnp.zeros(3), axis_sizes=sizes).period
 
     assert period(dj.topology.ring(8)) == period(dj.topology.ring(16)) == 4
-    assert period(dj.topology.ring(8), rounds=1) == 1
-    # These rounds suffice for exact messages, but not for the period.
-    assert period(dj.topology.ring(16), rounds=7) == 1
+    assert period(dj.topology.ring(8), rounds=1, wire_dtype="int4") == 1
+    # These are the settings of exact messages, which do not bear the period.
+    assert period(dj.topology.ring(16), rounds=7, gossip_momentum=0.44) == 1
+
+
+@pytest.mark.parametrize(
+    ("graph", "rounds"), [(dj.topology.ring(8), 1), (dj.topology.complete(8), None)]
+)
+def test_detag_rounds_nothing_with_one_round_or_on_a_complete_graph(graph, rounds):
+    def sent(**options):
+        tx = dj.detag(0.1, graph, rounds=rounds, **options)
+        costs = dj.communication_costs(tx, jnp.zeros(640), axis_sizes={"workers": 8})
+        return costs.bytes_per_step
+
+    assert sent() == sent(wire_dtype="float32") != sent(wire_dtype="int4")
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ import optax
 import pytest
 
 import decentral_jax as dj
+from decentral_jax.transforms._gossip._detag_rounds import stable_mixing
 from tests.support.laws import LARGE_RUN
 
 T = dj.topology
@@ -92,18 +93,26 @@ GRAPHS = {
     "swap": lambda: T.from_matrix([[0.01, 0.99], [0.99, 0.01]]),
     **{f"random {i}": functools.partial(random_graph, i) for i in range(12)},
 }
+
+
+def is_quick(graph):
+    """Rounding makes the rounds of a large, slow graph take half an hour."""
+    return graph.num_workers * stable_mixing(graph, None, None).rounds < 5000
+
+
 RUNS = [
     (exact, "fastest grid"),
     (dj.detag, "ring(32)"),
     (dj.detag, "random 3"),
     (one_round, "torus(4, 4)"),
+    (one_round, "star(16)"),
     (dj.detag, "swap"),
     # One round would mix these exactly, and the momentum would amplify its rounding.
     (dj.detag, "ring(2)"),
 ]
 if LARGE_RUN:
-    RUNS = [(dj.detag, name) for name in GRAPHS]
-    RUNS += [(exact, name) for name in [*GRAPHS][::2]]
+    RUNS = [(dj.detag, name) for name in GRAPHS if is_quick(GRAPHS[name]())]
+    RUNS += [(exact, name) for name in GRAPHS]
     RUNS += [(one_round, name) for name in [*GRAPHS][::3]]
     RUNS += [(one_round_for_workers, name) for name in [*GRAPHS][::6]]
 
