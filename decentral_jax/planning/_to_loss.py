@@ -5,7 +5,7 @@ from typing import NamedTuple
 # The share of an all-reduce's gain over one worker that `dj.send_less` keeps in equal
 # steps, by its ratio. These are medians of `python -m experiments suite` at the tuned
 # learning rates, with eight workers.
-SHARES = {30: 0.93, 200: 0.68}
+SHARES = {30: 0.90, 200: 0.67}
 SHARES_ON_DIFFERENT_DATA = {30: 0.68}
 # That of the all-reduce of four bits, on any data. The one of 16 bits is given no more,
 # so that a plan names neither for a gain within the noise of the suite.
