@@ -164,7 +164,7 @@ def test_gossip_with_several_partners_has_the_time_of_a_measured_ring():
     """The links were measured by swaps, which took twice as long."""
     measured = {"ppermute": (LATENCY / 2, 2 * BANDWIDTH)}
     network = planning.Network(BANDWIDTH, LATENCY, N, measured)
-    pairs = dj.topology.one_peer_ring(N)
+    pairs = dj.topology.base_graph(N, 1)
     algorithms = {"ring": dj.d_psgd(0.1, RING), "swaps": dj.d_psgd(0.1, pairs)}
     plan = planning.plan(PARAMS, network, compute=0.5, algorithms=algorithms)
     assert [x.exchange for x in plan] == pytest.approx([2 * MESSAGE / 2, MESSAGE])

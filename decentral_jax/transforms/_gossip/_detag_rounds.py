@@ -83,8 +83,6 @@ def stable_mixing(
 
     If the given rounds are too few for the period, the models mix in every step.
     """
-    if rounds is not None:
-        rounds = check_int("rounds", rounds, minimum=1)
     if isinstance(gossip_momentum, jax.Array):
         period = 1  # Its value is unknown, and may not bear a longer one.
     if gossip_momentum is None or isinstance(gossip_momentum, jax.Array):
