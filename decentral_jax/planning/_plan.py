@@ -287,7 +287,7 @@ def _by_loss(
     for step, share in shares.items():
         steps = _to_loss.relative_steps(share, run.network.num_workers)
         if num_steps is not None:
-            steps = round(steps * num_steps)
+            steps = math.ceil(steps * num_steps)
         to_loss.append(TimeToLoss(step.name, steps, steps * step.seconds))
     return Plan(
         steps=tuple(shares),

@@ -1,5 +1,7 @@
 """The plan names one way to train: the soonest to the all-reduce's loss."""
 
+import math
+
 import jax
 import pytest
 
@@ -55,7 +57,7 @@ def test_the_steps_follow_from_the_shares():
     machines = 8, rounded, rounded, 8 ** SHARES[30], 8 ** SHARES[200], 1
     for step, row, worth in zip(plan, plan.to_loss, machines, strict=True):
         assert row.name == step.name
-        assert row.steps == round(1000 * (8 / worth) ** SCALING)
+        assert row.steps == math.ceil(1000 * (8 / worth) ** SCALING)
         assert row.seconds == pytest.approx(row.steps * step.seconds)
 
 
