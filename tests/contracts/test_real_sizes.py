@@ -11,7 +11,7 @@ import pytest
 
 import decentral_jax as dj
 from benchmarks.support.recommended import CALLS, PAPERS, Job
-from decentral_jax._collectives import devices, sequencing
+from decentral_jax._collectives import devices, integers, sequencing
 from decentral_jax._jaxpr_analysis.jaxprs import inner_programs, on_abstract_devices
 from decentral_jax.compression import _bidirectional, _selection
 from tests.support.registry import ALGORITHMS
