@@ -11,7 +11,9 @@ import numpy as np
 import pytest
 
 from benchmarks.scenes import rivals, steps
-from benchmarks.scenes.settings import SCENES
+from benchmarks.scenes.settings import APAM, SCENES, WITHOUT_SLOW_HOST
+from experiments.suite.calls import Job
+from experiments.suite.tasks import Task, cosine
 from tests.support.paths import ROOT
 from tests.support.waiting import LONGEST_WAIT
 
@@ -35,6 +37,21 @@ def test_the_steps_are_interpolated_between_lengths(lag, expected, monkeypatch):
     job = types.SimpleNamespace(task=types.SimpleNamespace(steps=400))
     found = steps.steps_to_loss(SCENES["narrow-switch"], job, "DEF-A")
     assert found == pytest.approx(expected)
+
+
+def test_a_step_of_apam_has_the_gradients_of_an_all_reduces():
+    task = Task(None, None, None, 4, {}, cosine, {})
+    job = Job(task, "AdamW", workers=4)
+    for name, gradients_per_step, workers in [
+        ("pmean", 4, 4),
+        (APAM, 1, 4),
+        (WITHOUT_SLOW_HOST, 3, 3),
+    ]:
+        run = steps.stretched(job, name, 100)
+        assert (run.task.steps * gradients_per_step, run.workers) == (
+            100 * workers,
+            workers,
+        )
 
 
 RELAYED = """

@@ -2,10 +2,12 @@
 
 import dataclasses
 
+import jax
 import numpy as np
 import pytest
+import tokenizers
 
-from experiments.data import images, text
+from experiments.data import bert, encoders, images, text
 from experiments.suite import calls, program, tasks
 
 pytestmark = pytest.mark.usefixtures("standard_promotion", "made_up_data")
@@ -63,6 +65,28 @@ def test_a_call_learns(name, optimizer):
     rate = {"AdamW": 0.002, "SGD": 0.001}[optimizer]
     result = program.train(job_of("VAE", optimizer), calls.CALLS[name], [rate], 1)
     assert result.losses[0, 0] < 132  # It begins above 136, which is 196 ln 2.
+
+
+def test_the_fine_tuning_begins_at_the_pretrained_weights(tmp_path, monkeypatch):
+    config = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1}
+    config |= {"vocab_size": 3, "type_vocab_size": 2, "max_position_embeddings": 16}
+    config |= {"num_attention_heads": 2, "layer_norm_eps": 1e-6}
+    rng, shapes = np.random.default_rng(0), bert.weight_shapes(config)
+    model = bert.build(config, {k: rng.normal(size=x) for k, x in shapes.items()})
+    words = tokenizers.models.WordLevel({"?": 0, "one": 1, "two": 2}, "?")
+    tokenizer = tokenizers.Tokenizer(words)
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    encoder = encoders.Encoder(model, tokenizer, 16, "")
+    monkeypatch.setattr(encoders, "load", lambda _: encoder)
+    article = " \n = Title = \n \n = = Section = = \n \n {}\n"
+    articles = (article.format(f"{word} " * 20_000) for word in ("one", "two"))
+    (tmp_path / "test.txt").write_text("".join(articles))
+
+    task = tasks.fine_tuning(tmp_path)
+    assert task.model.classes == 2
+    np.testing.assert_equal(*jax.device_get((task.start(0)[0]["layers"], model.layers)))
+    job = calls.Job(task, "AdamW", workers=4)
+    assert program.train(job, calls.CALLS["hubs"], [0.03], 1).losses[0, 0] < 0.1
 
 
 def test_dirichlet_shards_divide_all_examples_unequally():
