@@ -78,7 +78,7 @@ def test_the_fine_tuning_begins_at_the_pretrained_weights(tmp_path, monkeypatch)
     tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
     encoder = encoders.Encoder(model, tokenizer, 16, "")
     monkeypatch.setattr(encoders, "load", lambda _: encoder)
-    article = " \n = Title = \n \n = = Section = = \n \n {}\n"
+    article = " \n = Title = \n \n one\n \n = = Section = = \n \n {}\n"
     articles = (article.format(f"{word} " * 20_000) for word in ("one", "two"))
     (tmp_path / "test.txt").write_text("".join(articles))
 
