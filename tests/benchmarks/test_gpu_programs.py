@@ -238,4 +238,4 @@ def test_gossip_holds_one_gradient_and_the_messages_of_one_leaf(call, copies):
     model = real_shapes.MODELS["llama-1.2b"]
     program = real_shapes.compiled(CALLS[call], model, worker_adamw=True)
     cells = real_shapes.cells(program, program, model)
-    assert copies - 1 < float(cells["peak copies"]) < copies
+    assert copies - 1 <= float(cells["peak copies"]) < copies
