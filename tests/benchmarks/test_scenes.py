@@ -39,19 +39,14 @@ def test_the_steps_are_interpolated_between_lengths(lag, expected, monkeypatch):
     assert found == pytest.approx(expected)
 
 
-def test_a_step_of_apam_has_the_gradients_of_an_all_reduces():
-    task = Task(None, None, None, 4, {}, cosine, {})
-    job = Job(task, "AdamW", workers=4)
-    for name, gradients_per_step, workers in [
-        ("pmean", 4, 4),
-        (APAM, 1, 4),
-        (WITHOUT_SLOW_HOST, 3, 3),
-    ]:
-        run = steps.stretched(job, name, 100)
-        assert (run.task.steps * gradients_per_step, run.workers) == (
-            100 * workers,
-            workers,
-        )
+@pytest.mark.parametrize(
+    ("name", "updates", "workers"),
+    [("pmean", 100, 4), (APAM, 400, 4), (WITHOUT_SLOW_HOST, 100, 3)],
+)
+def test_only_apam_takes_an_update_for_each_gradient(name, updates, workers):
+    job = Job(Task(None, None, None, 4, {}, cosine, {}), "AdamW", workers=4)
+    run = steps.stretched(job, name, 100)
+    assert (run.task.steps, run.workers) == (updates, workers)
 
 
 RELAYED = """

@@ -96,7 +96,7 @@ GRAPHS = {
 
 
 def is_quick(graph):
-    """Rounding makes the rounds of a large, slow graph take half an hour."""
+    """With rounding, a large graph that needs many rounds takes too long."""
     return graph.num_workers * stable_mixing(graph, None, None).rounds < 5000
 
 
