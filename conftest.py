@@ -13,9 +13,11 @@ Compiled programs are kept in `.pytest_cache`, for other tests and for later run
 import collections
 import gc
 import importlib.metadata
+import math
 import os
 import signal
 import sys
+import zlib
 
 os.environ["JAX_PLATFORMS"] = "cpu"
 xla_flags = os.environ.get("XLA_FLAGS", "")
@@ -85,6 +87,10 @@ SLOW_FOLDERS = (
     "tests/launch/",
     "tests/processes/",
 )
+# Of a test's slow cases, this share is not `long`, and at least one.
+USUAL_SHARE = 0.25
+# Here, each case is a promise of its own: a page, a law, a paper, or a stored file.
+WITH_ALL_CASES = "tests/documents/", "tests/laws/", "tests/papers/", "tests/stored/"
 MOST_PROCESSES = 4  # Each takes about 2 GB, and compiles much of what the others do.
 
 
@@ -104,8 +110,27 @@ def pytest_ignore_collect(collection_path, config):
 def pytest_itemcollected(item):
     if item.nodeid.startswith("decentral_jax/"):
         item.add_marker("medium")
-    if item.nodeid.startswith(SLOW_FOLDERS) or item.get_closest_marker("medium"):
+    counts_as_slow = any(map(item.get_closest_marker, ["medium", "long"]))
+    if item.nodeid.startswith(SLOW_FOLDERS) or counts_as_slow:
         item.add_marker("slow")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """Gives the marker `long` to most of the slow cases of each test.
+
+    A checksum of their names picks the others. So they are the same in each run, and
+    two tests over the same algorithms keep different ones.
+    """
+    tests = collections.defaultdict(list)
+    for item in items:
+        is_slow, is_long = map(item.get_closest_marker, ["slow", "long"])
+        if is_slow and not is_long and not item.nodeid.startswith(WITH_ALL_CASES):
+            tests[item.nodeid.partition("[")[0]].append(item)
+    for cases in tests.values():
+        cases.sort(key=lambda case: zlib.crc32(case.nodeid.encode()))
+        for case in cases[math.ceil(USUAL_SHARE * len(cases)) :]:
+            case.add_marker("long")
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -23,8 +23,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [newest, slow, experiments, oldest, lint, docs, gpus_oldest, gpus_newest,
-          tpus, without_flax, python_3_12, package]
+        step: [newest, slow, long, experiments, oldest, lint, docs, gpus_oldest,
+          gpus_newest, tpus, without_flax, python_3_12, package]
     steps:
       - uses: actions/checkout@v6
       - uses: mamba-org/setup-micromamba@v2

@@ -214,7 +214,7 @@ COMPRESSED = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "rate"),
     [("CHOCO-SGD with signs", 0.1), ("compressed gossip", 0.0), ("BEER", 0.1)],

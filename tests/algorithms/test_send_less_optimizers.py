@@ -285,7 +285,7 @@ def loss_on_digits(make, num_workers):
     return float(loss(workers.model(state, params), images[:400], labels[:400]))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("streaming", [False, True])
 def test_a_short_run_of_sgd_keeps_most_of_the_gain_of_an_all_reduce(streaming):
     one, all_reduce = (loss_on_digits(dj.all_reduce_sgd, n) for n in (1, N))

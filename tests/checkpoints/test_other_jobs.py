@@ -145,7 +145,7 @@ def test_of_jobs_that_begin_together_one_saves(tmp_path, monkeypatch):
     winner.release()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("repository_on_path")
 def test_each_of_40_kills_during_a_save_resumes_bit_for_bit(tmp_path):
     """Each restart also takes over the lease of the killed job without waiting."""

@@ -26,7 +26,7 @@ def assert_is_shown(printed, shown):
     assert numbers(printed) == pytest.approx(numbers(shown), rel=0.08)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_tables(capsys, standard_promotion):
     workers = dj.Workers(8, jax.devices()[:1])
     names = {"on_one_device": functools.partial(dj.compare, workers=workers)}

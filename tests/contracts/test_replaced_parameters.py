@@ -118,7 +118,7 @@ def test_parameters_replaced_during_a_run(name, dtype, documented):
         assert found in [row[dtype == "bfloat16"] for row in rows]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_the_page_says_what_its_calls_do(dtype, documented):
     trace = dj.traces.round_robin(8, 200)

@@ -16,7 +16,16 @@ def test_fast(k):
     pass
 
 @pytest.mark.slow
-def test_long():
+def test_waiting():
+    pass
+
+@pytest.mark.slow
+@pytest.mark.parametrize("k", range(5))
+def test_cases(k):
+    pass
+
+@pytest.mark.long
+def test_training():
     pass
 """
 
@@ -24,12 +33,21 @@ def test_long():
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "passed"),
-    [([], 3), (["-m", "slow"], 2), (["tests"], 5), (["-k", "long"], 1)],
-    ids=["default", "slow", "folder", "keyword"],
+    [
+        ([], 6),
+        (["-m", "slow"], 15),
+        (["-m", "slow and not long"], 10),
+        (["-m", "long"], 5),
+        (["tests"], 21),
+        (["-k", "waiting"], 2),
+    ],
+    ids=["default", "slow", "usual", "long", "folder", "keyword"],
 )
 def test_the_tests_of_a_command(words, passed, tmp_path, repository_on_path):
     (tmp_path / "tests/engine").mkdir(parents=True)
+    (tmp_path / "tests/laws").mkdir()
     (tmp_path / "tests/test_project.py").write_text(PROJECT)
+    (tmp_path / "tests/laws/test_with_all_cases.py").write_text(PROJECT)
     (tmp_path / "tests/engine/test_threads.py").write_text("def test_one(): pass")
     shutil.copy(ROOT / "conftest.py", tmp_path)
     command = sys.executable, "-m", "pytest", "-q", *words

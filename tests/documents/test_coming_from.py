@@ -215,7 +215,7 @@ def run(program, capsys):
     return names, float(capsys.readouterr().out.removeprefix("test loss "))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_fsdp_recipe_learns_on_shards(capsys, caplog, standard_promotion):
     """The best constant prediction has a loss of 0.36."""
     program = (DOCS / "recipes" / "fsdp.py").read_text("utf-8")

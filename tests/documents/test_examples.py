@@ -31,6 +31,7 @@ SETTINGS = {
 }
 # These compute longer than they compile.
 OPTIMIZED = "character_model", "language_model"
+LONG = *OPTIMIZED, "sweep", "asynchronous_ray"
 
 # Optional packages of single programs.
 NEEDS = {"ordered_examples": "grain"}
@@ -39,7 +40,10 @@ NEEDS = {"ordered_examples": "grain"}
 # Ray forks processes, and JAX warns about forks.
 @pytest.mark.slow
 @pytest.mark.filterwarnings(r"ignore:os\.fork:RuntimeWarning")
-@pytest.mark.parametrize("name", METRICS)
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(x, marks=pytest.mark.long) if x in LONG else x for x in METRICS],
+)
 def test_flax_example_learns(name, standard_promotion, request):
     if name in OPTIMIZED:
         request.getfixturevalue("optimized")

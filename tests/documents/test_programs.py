@@ -82,7 +82,7 @@ def test_the_readme_counts_the_algorithms():
     assert int(count) == len(dj.algorithms.__all__) - 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_other_algorithms_learn_in_the_quickstart(capsys, standard_promotion):
     """With a period longer than the program, for example, nobody would exchange."""
     program = on_one_device(marked("quickstart-nnx"))

@@ -35,7 +35,7 @@ def final_loss(rate=0.1, num_gradients=GRADIENTS, **options):
     return digits.loss(result.params)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_synchronous_runs_need_more_gradients_or_a_larger_learning_rate():
     advice = marked("engine-synchronous")
     names = {"n": WORKERS, "num_gradients": GRADIENTS, "learning_rate": 0.1}

@@ -60,7 +60,7 @@ def test_our_options_are_timed_beside_those_of_xla(monkeypatch):
     assert "as with compiler_options={}" in speed.report(dj.Workers(2))[1]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_all_families_pass(monkeypatch, capsys, standard_promotion):
     monkeypatch.setattr(speed, "report", lambda workers: [])
     assert main(["check"]) == 0

@@ -111,7 +111,11 @@ def test_a_large_graph_gets_nearly_the_same_rounds_without_eigenvalues(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("topology", GRAPHS, ids=str)
+@pytest.mark.parametrize(
+    "topology",
+    [pytest.param(x, marks=[pytest.mark.long] * (x.num_workers > 16)) for x in GRAPHS],
+    ids=str,
+)
 def test_the_default_form_converges_at_nearly_the_limit_of_one_worker(topology):
     n = topology.num_workers
     path = path_of(dj.detag(1.9, topology, wire_dtype="float32"), n, 3000)

@@ -212,6 +212,7 @@ def on_both(folder, commands, variables=({}, {})):
         return list(pool.map(run, commands, variables))
 
 
+@pytest.mark.long
 def test_the_hints_of_the_command_work(ports, tmp_path):
     """The machines have one address, so that each must pass --number."""
     (tmp_path / "train.py").write_text(

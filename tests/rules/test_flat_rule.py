@@ -22,7 +22,7 @@ def test_flattening_evens_out_the_singular_values_at_the_same_norm():
     assert not result[3].any()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_weight_decay_does_not_multiply_the_angles_of_enlarged_turns():
     """The steps are noise of one length, as those of AdamW nearly are."""
     shape, period = (4, 32), 16

@@ -21,6 +21,7 @@ def server(tmp_path):
         yield started
 
 
+@pytest.mark.long
 def test_one_model_on_the_recipes_server(server, tmp_path):
     assert failures.passed(0, 1, tmp_path, server) == 1
 

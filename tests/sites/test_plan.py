@@ -60,7 +60,7 @@ def test_the_plan_counts_what_the_simulated_protocol_does(model):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_plan_counts_what_the_store_does():
     """By the bytes, because the pace depends on the machine."""
     case = billed.CASES[0]

@@ -28,6 +28,7 @@ def results(output):
     return [json.loads(x.partition("result")[2]) for x in lines if "result" in x]
 
 
+@pytest.mark.long
 def test_three_sites_go_back_as_the_manual_says(tmp_path, monkeypatch):
     monkeypatch.setenv("JAX_NUMPY_DTYPE_PROMOTION", "standard")  # for the schedule
     program = (RECIPES / "train_site.py").read_text()

@@ -74,7 +74,7 @@ def check_schedule(seed, monkeypatch):
     world.check_kept_models_and_a_fork()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_one_history_in_a_hundred_schedules(monkeypatch):
     # In the last one, a part that was averaged early is computed after the right one.
     for seed in *range(99), 4292:
