@@ -263,7 +263,7 @@ def bind(axis_name: AxisName, topology: AnyTopology) -> WorkerAxis:
 
 def accelerated_rounds(
     tree: PyTree,
-    one_round: Callable[..., PyTree],
+    next_move: Callable[..., PyTree],
     rounds: int,
     axis_name: AxisName,
     active: jax.typing.ArrayLike | None,
@@ -280,11 +280,13 @@ def accelerated_rounds(
     start, like, unpack = packed_for_gossip(tree, like, WorkerAxis.bind(axis_name))
 
     def body(_, carry):
-        now, before = carry
-        return one_round(now, now, before, active, like, wire_dtype), now
+        z, move = carry
+        move = next_move(z, move, active, like, wire_dtype)
+        return jax.tree.map(jnp.add, z, move), move
 
-    # z_0 = z_{-1}
-    return unpack(lax.fori_loop(0, rounds, body, (start, start), unroll=unroll)[0])
+    # Both are updated in place. XLA would copy z_r and z_{r-1}, which change places.
+    carry = start, jax.tree.map(jnp.zeros_like, start)
+    return unpack(lax.fori_loop(0, rounds, body, carry, unroll=unroll)[0])
 
 
 def accelerated_round(
@@ -292,26 +294,24 @@ def accelerated_round(
 ) -> Callable[..., PyTree]:
     """Returns one round of `accelerated_mix` as a function.
 
-    It takes `(z_r, now, before, *options)`, with trees that are at least float32, and
-    options as in `accelerated_rounds`. `now` and `before` are z_r and z_{r-1}, or both
-    minus the same tree; the result is z_{r+1}, or z_{r+1} minus this tree. The function
-    adds the change that the round makes, so that rounding does not change the mean.
+    It takes z_r, the last move z_r - z_{r-1}, and options as in `accelerated_rounds`,
+    and returns the next move. The trees are at least float32. The moves of all workers
+    sum to 0, so rounding does not change the mean.
     """
     check_for_acceleration(topology)
     if eta is None:
         eta = momentum(topology)
 
-    def one_round(z, now, before, *options):
+    def next_move(z, move, *options):
         change = mix_differences(z, topology, axis_name, None, *options)
 
-        # z_{r+1} = z_r + (1 + eta) (W - I) z_r + eta (z_r - z_{r-1})
-        def extrapolate(z, c, b):
-            one, e = jnp.asarray(1 + eta, z.dtype), jnp.asarray(eta, z.dtype)
-            return z + (one * c + e * (z - b))
+        # z_{r+1} - z_r = (1 + eta) (W - I) z_r + eta (z_r - z_{r-1})
+        def extrapolate(c, m):
+            return jnp.asarray(1 + eta, m.dtype) * c + jnp.asarray(eta, m.dtype) * m
 
-        return jax.tree.map(extrapolate, now, change, before)
+        return jax.tree.map(extrapolate, change, move)
 
-    return one_round
+    return next_move
 
 
 def check_for_acceleration(topology: Topology) -> None:

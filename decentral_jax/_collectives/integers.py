@@ -66,7 +66,9 @@ def decoded(message: Message, dtype: jnp.dtype) -> jax.Array:
     codes = message.levels
     bits = 8 * codes.shape[-1] // BLOCK
     if bits == 4:
-        codes = jnp.concatenate([codes & 15, codes >> 4], -1)
+        # On CPUs, concatenating the two halves after their shifts takes twice as long.
+        shifts = lax.iota(jnp.uint8, BLOCK) // (BLOCK // 2) * 4
+        codes = jnp.concatenate([codes, codes], -1) >> shifts & 15
     levels = codes.astype(dtype) - _top_level(bits)
     scales = lax.bitcast_convert_type(message.scales, SCALE).astype(dtype)
     # The scale may be infinite.

@@ -289,9 +289,9 @@ def accelerated_mix(
     check_wire_dtype(wire_dtype)
     check_dtypes("tree", tree, jnp.inexact)
     # All rounds compute in at least float32 and send in the dtypes of `tree`.
-    one_round = accelerated_round(topology, axis_name)
+    next_move = accelerated_round(topology, axis_name)
     mixed = accelerated_rounds(
-        jax.tree.map(wide, tree), one_round, rounds, axis_name, active, tree, wire_dtype
+        jax.tree.map(wide, tree), next_move, rounds, axis_name, active, tree, wire_dtype
     )
     return cast_like(mixed, tree)
 

@@ -193,7 +193,10 @@ def published_tracking(
         zeros = optax.tree.zeros_like(models)
 
         def one_round(z, now, before, like):
-            return gossip_round(z, now, before, active, like, wire_dtype)
+            """`now` and `before` are z_r and z_{r-1}, or both minus the same tree."""
+            last_move = optax.tree.sub(now, before)
+            move = gossip_round(z, last_move, active, like, wire_dtype)
+            return optax.tree.add(now, move)
 
         def all_rounds(z, like):
             return accelerated_rounds(
