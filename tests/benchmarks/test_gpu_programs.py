@@ -95,6 +95,8 @@ def one_of_each_constructor():
 COPIES = {"demo": 8, "scaffold": 3, "send_less_streaming": 2}
 COPIES |= dict.fromkeys(["cser", "sparta", "k_gt", "ringleader"], 2)
 COPIES |= dict.fromkeys(["dsgt", "detag", "beer", "mll_sgd", "hl_sgd", "mtgc"], 1)
+# It stacks leaves of under 2 MB. The next test has larger ones.
+COPIES["send_less"] = 1
 
 
 @pytest.mark.parametrize("name", one_of_each_constructor())
@@ -111,6 +113,18 @@ def test_the_registry_sends_what_we_count_on_one_stream(name, streams):
     copies = max(least.copied, most.copied) / size_of(params)
     if jax.__version_info__ >= (0, 12):
         assert copies < COPIES.get(name, 0) + 0.5
+
+
+@pytest.mark.skipif(jax.__version_info__ < (0, 12), reason="this XLA copies more")
+def test_send_less_copies_no_large_leaves():
+    params = [jax.ShapeDtypeStruct((2 * WIDTH, WIDTH), jnp.float32)] * 2
+
+    def of_halves(params, tokens):
+        return loss([half for x in params for half in jnp.split(x, 2)], tokens)
+
+    tx = ALGORITHMS["send_less"].make(0.1)
+    (program,) = programs(tx, params, of_halves, on_gpus(), 1, specialize=False)
+    assert program.kernels().work().copied < 0.5 * size_of(params)
 
 
 # At most: collectives, kernels, models read and written, copies, and waits.
