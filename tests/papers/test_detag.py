@@ -10,12 +10,20 @@ from sklearn.datasets import load_digits
 import decentral_jax as dj
 from decentral_jax.topology import _modes
 from decentral_jax.transforms._gossip._detag_rounds import stable_mixing
-from tests.reference import default_detag
+from tests.reference import default_detag, integers
 from tests.support.small_runs import GRADIENTS, run_on_gradients
 from tests.support.tiers import slow_except
-from tests.support.trajectories import assert_follows, schedule
+from tests.support.trajectories import LAYER_SIZES, assert_follows, schedule
 
 RING = dj.topology.ring
+
+
+def test_the_default_call_follows_the_reference(x64):
+    def reference(gradient, start, rate, steps):
+        settings = LAYER_SIZES, 4, 4, 0.9  # four bits, the period, and the momentum
+        return integers.detag(gradient, start, RING(8).matrix, rate, steps, *settings)
+
+    assert_follows(dj.detag(optax.sgd(schedule, momentum=0.9), RING(8)), reference)
 
 
 def test_the_default_form_with_exact_messages_follows_the_reference(x64):

@@ -197,6 +197,7 @@ def _of_pairs(
 
     def place(step, following, sums):
         pairs, pending = pairs_of(step, sums.pending, odd_batches, name)
+        # Balancing may join layers, so compute a norm per layer on `pairs.gradients`.
         size = sum(x.shape[-1] for x in pairs.gradients)
         has_parts = not is_sketched and sums.running.size == length(size)
         with on_parts(pairs.gradients, step.split, has_parts) as rows:
