@@ -22,10 +22,10 @@ from benchmarks.scenes.settings import (
     APAM,
     BASELINES,
     COMPUTE,
+    FAST_ONLY,
     MEANS,
     RIVALS,
     SCENES,
-    WITHOUT_SLOW_HOST,
     Scene,
 )
 from benchmarks.support.group import Group
@@ -76,23 +76,29 @@ def step_times(
     scene_name: str, job: Job, data_dir: Path
 ) -> tuple[dict[str, list[float]], dict[str, list[float]]]:
     """Performs `timed` on the scene's hosts, and on equal ones with unlimited links."""
-    scene, n = SCENES[scene_name], job.workers
-    names = [x for x in (*RIVALS, *scene.calls) if x not in (APAM, WITHOUT_SLOW_HOST)]
+    scene = SCENES[scene_name]
     model_bytes = sum(4 * x.size for x in jax.tree.leaves(job.task.shapes()))
-    with Hosts(n) as hosts, started(hosts, sys.executable, HOST) as group:
-        group.ask("host", scene_name, str(data_dir))
-        timed(group, names, 1)  # compiles
-        group.ask("set_wait", [COMPUTE] * n)
-        on_fast_network = timed(group, names, 1)
-        group.ask("set_wait", [COMPUTE * x for x in scene.waits])
-        with wired(hosts, scene, model_bytes):
-            times = timed(group, names, REPEATS)
+    times: dict[str, list[float]] = {}
+    on_fast_network: dict[str, list[float]] = {}
+
+    def time_calls(cluster: Scene, names: list[str]) -> None:
+        n = len(cluster.waits)
+        with Hosts(n) as hosts, started(hosts, sys.executable, HOST) as group:
+            group.ask("host", scene_name, str(data_dir))
+            timed(group, names, 1)  # compiles
+            group.ask("set_wait", [COMPUTE] * n)
+            on_fast_network.update(timed(group, names, 1))
+            group.ask("set_wait", [COMPUTE * x for x in cluster.waits])
+            with wired(hosts, cluster, model_bytes):
+                times.update(timed(group, names, REPEATS))
+
+    names = [x for x in (*RIVALS, *scene.calls) if x != APAM]
+    time_calls(scene, [x for x in names if not x.endswith(FAST_ONLY)])
+    if on_fast_hosts := [x for x in names if x.endswith(FAST_ONLY)]:
+        time_calls(scene.without_slow_hosts(), on_fast_hosts)
     if APAM in scene.calls:
         times[APAM] = [asynchronous.step_time(job, scene.waits) for _ in range(REPEATS)]
-        on_fast_network[APAM] = [asynchronous.step_time(job, [1] * n)]
-        # Three fast hosts are no slower than four.
-        for found in times, on_fast_network:
-            found[WITHOUT_SLOW_HOST] = on_fast_network["pmean"]
+        on_fast_network[APAM] = [asynchronous.step_time(job, [1] * job.workers)]
     return times, on_fast_network
 
 

@@ -2,6 +2,7 @@
 
 from benchmarks.support import answers  # isort: skip
 
+import dataclasses
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,7 +14,7 @@ import numpy as np
 import optax
 
 import decentral_jax as dj
-from benchmarks.scenes.settings import ALL_CALLS, SCENES
+from benchmarks.scenes.settings import ALL_CALLS, FAST_ONLY, SCENES
 from benchmarks.scenes.waiting import after_wait
 
 
@@ -22,7 +23,8 @@ class Host:
 
     def __init__(self, scene: str, data_dir: str):
         answers.join()
-        self._job = SCENES[scene].job(Path(data_dir))
+        job = SCENES[scene].job(Path(data_dir))
+        self._job = dataclasses.replace(job, workers=jax.process_count())
         self._wait = 0.0
         self._runs: dict[str, tuple[Callable[..., Any], Any]] = {}
 
@@ -46,7 +48,7 @@ class Host:
         return jax.tree.map(lambda x: x - 1, params)
 
     def _compiled(self, name: str) -> tuple[Callable[..., Any], Any]:
-        job, call = self._job, ALL_CALLS[name]
+        job, call = self._job, ALL_CALLS[name.removesuffix(FAST_ONLY)]
         workers = dj.Workers(job.hubs if call.has_hubs else job.workers)
         tx = call.make(job, job.rate)
 

@@ -40,6 +40,11 @@ class Scene(NamedTuple):
     # The schedule is stretched over these multiples of the all-reduce's steps.
     lengths: tuple[float, ...] = 1, 1.25, 1.6, 2.2, 3
 
+    def without_slow_hosts(self) -> "Scene":
+        """Of racks, one host of each is left, with the rack's link."""
+        waits = tuple(x for x in self.waits if x == 1)
+        return self._replace(waits=waits, wiring="switch")
+
     def job(self, data_dir: Path) -> Job:
         """Returns the all-reduce's run."""
         task = TASKS[self.task](data_dir)
@@ -89,7 +94,7 @@ def _apam(job: Job, rate: Rate) -> Optimizer:
 
 _with = functools.partial
 APAM = "APAM"
-WITHOUT_SLOW_HOST = "pmean, fast hosts only"
+FAST_ONLY = ", fast hosts only"  # ends the name of a call that leaves out the others
 # The papers must beat the better of these two.
 BASELINES = "pmean", "ring, bfloat16"
 # These count as needing the all-reduce's steps.
@@ -107,7 +112,6 @@ ALL_CALLS = MEANS | {
     "MLL-SGD, even": Call(_with(_mll_sgd, skips="even"), has_hubs=True),
     "MLL-SGD, random": Call(_with(_mll_sgd, skips="random"), has_hubs=True),
     APAM: Call(_apam),
-    WITHOUT_SLOW_HOST: MEANS["pmean"],
     "D-GraB": CALLS["D-GraB"],
 }
 RIVALS = *BASELINES, "all-reduce, bfloat16", "all-reduce, int4", "send_less"
@@ -141,13 +145,16 @@ SCENES = {
         wiring="racks",
         transfer=2,
         waits=(1, SLOWDOWN) * (HOSTS // 2),
-        calls=("MLL-SGD, even", "MLL-SGD, random"),
+        calls=(
+            *("MLL-SGD, even", "MLL-SGD, random"),
+            *("all-reduce, int4" + FAST_ONLY, "send_less" + FAST_ONLY),
+        ),
     ),
     "slow-host": Scene(
         "three new GPUs and an old one, on a fast network",
         task="LSTM",
         waits=ONE_SLOW_HOST,
-        calls=(APAM, WITHOUT_SLOW_HOST),
+        calls=(APAM, "pmean" + FAST_ONLY),
     ),
     "many-epochs": Scene(
         "a small data set on eight equal GPUs, with a fast network",

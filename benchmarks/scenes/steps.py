@@ -9,8 +9,8 @@ from benchmarks.scenes.settings import (
     ALL_CALLS,
     APAM,
     EPOCH_STEPS,
+    FAST_ONLY,
     MEANS,
-    WITHOUT_SLOW_HOST,
     Scene,
 )
 from experiments.suite import program
@@ -19,18 +19,21 @@ from experiments.suite.calls import Job
 SEEDS = 3
 
 
-def stretched(job: Job, name: str, steps: int) -> Job:
+def stretched(scene: Scene, job: Job, name: str, steps: int) -> Job:
     """Returns a call's run. A step of APAM has as many gradients as there are hosts."""
     steps *= job.workers if name == APAM else 1
     task = dataclasses.replace(job.task, steps=steps, epochs=steps // EPOCH_STEPS)
-    return Job(task, job.optimizer, job.workers - (name == WITHOUT_SLOW_HOST))
+    hosts = scene.without_slow_hosts() if name.endswith(FAST_ONLY) else scene
+    return Job(task, job.optimizer, len(hosts.waits))
 
 
 @functools.cache
 def losses(scene: Scene, job: Job, name: str, steps: int) -> np.ndarray:
     """Returns the loss of each seed, after a run with the all-reduce's settings."""
-    call = ALL_CALLS[name]._replace(has_epochs=bool(scene.epochs))
-    return program.train(stretched(job, name, steps), call, [job.rate], SEEDS).losses[0]
+    call = ALL_CALLS[name.removesuffix(FAST_ONLY)]
+    call = call._replace(has_epochs=bool(scene.epochs))
+    run = stretched(scene, job, name, steps)
+    return program.train(run, call, [job.rate], SEEDS).losses[0]
 
 
 def steps_to_loss(scene: Scene, job: Job, name: str) -> float | None:

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from benchmarks.scenes import rivals, steps
-from benchmarks.scenes.settings import APAM, SCENES, WITHOUT_SLOW_HOST
+from benchmarks.scenes.settings import APAM, FAST_ONLY, SCENES
 from experiments.suite.calls import Job
 from experiments.suite.tasks import Task, cosine
 from tests.support.paths import ROOT
@@ -41,11 +41,11 @@ def test_the_steps_are_interpolated_between_lengths(lag, expected, monkeypatch):
 
 @pytest.mark.parametrize(
     ("name", "updates", "workers"),
-    [("pmean", 100, 4), (APAM, 400, 4), (WITHOUT_SLOW_HOST, 100, 3)],
+    [("pmean", 100, 4), (APAM, 400, 4), ("pmean" + FAST_ONLY, 100, 3)],
 )
 def test_only_apam_takes_an_update_for_each_gradient(name, updates, workers):
     job = Job(Task(None, None, None, 4, {}, cosine, {}), "AdamW", workers=4)
-    run = steps.stretched(job, name, 100)
+    run = steps.stretched(SCENES["slow-host"], job, name, 100)
     assert (run.task.steps, run.workers) == (updates, workers)
 
 
