@@ -282,9 +282,11 @@ def accelerated_rounds(
     def body(_, carry):
         z, move = carry
         move = next_move(z, move, active, like, wire_dtype)
-        return jax.tree.map(jnp.add, z, move), move
+        moved = jax.tree.map(jnp.add, z, move)
+        # A loop updates the move in place. Unrolled rounds need not store it, if it is
+        # the difference of two arrays that they have anyway.
+        return moved, move if unroll == 1 else jax.tree.map(jnp.subtract, moved, z)
 
-    # Both are updated in place. XLA would copy z_r and z_{r-1}, which change places.
     carry = start, jax.tree.map(jnp.zeros_like, start)
     return unpack(lax.fori_loop(0, rounds, body, carry, unroll=unroll)[0])
 

@@ -21,7 +21,6 @@ from decentral_jax._core.varying import barrier, varying_axes
 BLOCK = 64  # entries
 # It has the range of float32, so that neither small nor large gradients need a floor.
 SCALE = jnp.bfloat16
-GOSSIP_BUCKET_BYTES = 16 << 20
 
 
 class Message(NamedTuple):
@@ -75,32 +74,23 @@ def decoded(message: Message, dtype: jnp.dtype) -> jax.Array:
     return jnp.where(levels == 0, 0, levels * scales[..., None])
 
 
-def in_blocks(
-    *trees: PyTree, in_buckets: bool = False
-) -> tuple[Callable[[PyTree], list], Callable[..., PyTree]]:
+def in_blocks(*trees: PyTree) -> tuple[Callable[[PyTree], list], Callable[..., PyTree]]:
     """Returns a function that cuts such a tree into blocks, and one that undoes that.
 
     The first returns arrays `[blocks, BLOCK]`, in which small leaves are joined. Each
     leaf is padded with zeros, so that it shares no scale with another one. A complex
     number takes two entries.
-
-    With `in_buckets`, larger leaves are joined, too, but only to a limited size. That
-    halves the time to compile gossip, whose rounds have many kernels for each array.
     """
     leaves, structure = jax.tree.flatten(trees[0])
     shapes = [*map(jnp.shape, leaves)]
     are_complex = [*map(jnp.iscomplexobj, leaves)]
     sizes = [jnp.size(x) * (1 + jnp.iscomplexobj(x)) for x in leaves]
     counts = [math.ceil(size / BLOCK) for size in sizes]
-    alone_from = GOSSIP_BUCKET_BYTES / 2 if in_buckets else BUCKET_BYTES
     groups: dict[Any, list[int]] = {}
-    joined_bytes = 0
     for i, arrays in enumerate(zip(*map(structure.flatten_up_to, trees), strict=True)):
-        is_alone = are_split() or 4 * BLOCK * counts[i] >= alone_from
+        is_alone = are_split() or 4 * BLOCK * counts[i] >= BUCKET_BYTES
         kind = tuple((jnp.result_type(x), varying_axes(x)) for x in arrays)
-        bucket = joined_bytes // GOSSIP_BUCKET_BYTES if in_buckets else 0
-        groups.setdefault(i if is_alone else (kind, bucket), []).append(i)
-        joined_bytes += 0 if is_alone else 4 * BLOCK * counts[i]
+        groups.setdefault(i if is_alone else kind, []).append(i)
 
     def blocks_of(leaf: jax.typing.ArrayLike) -> jax.Array:
         entries = jnp.ravel(leaf)

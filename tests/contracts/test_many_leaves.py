@@ -21,7 +21,7 @@ C = dj.compression
 # On a tree of 12 layers: the most different kernels, all kernels, and temporary copies
 # of the model. XLA on CPU takes ten times as long for a kernel that differs.
 MOST = {
-    "DeTAG": (185, 1000, 4.6),
+    "DeTAG": (135, 1400, 3.2),
     "DeTAG-float32": (140, 1250, 1.6),
     "DEF-A": (160, 1650, 1.5),
     "D-GraB": (95, 750, 3.5),

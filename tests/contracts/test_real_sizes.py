@@ -258,7 +258,7 @@ def test_leaves_that_are_mixed_in_turn_get_the_same_results(monkeypatch):
     expected, messages = run()
     monkeypatch.setattr(sequencing, "BUCKET_BYTES", 64)
     monkeypatch.setattr(sequencing, "ALONE_FROM", 256)
-    monkeypatch.setattr(integers, "GOSSIP_BUCKET_BYTES", 512)
+    monkeypatch.setattr(integers, "BUCKET_BYTES", 256)
     found, messages_in_turn = run()
     close = functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-7)
     jax.tree.map(close, found, expected)
