@@ -66,8 +66,9 @@ def decoded(message: Message, dtype: jnp.dtype) -> jax.Array:
     bits = 8 * codes.shape[-1] // BLOCK
     if bits == 4:
         # On CPUs, concatenating the two halves after their shifts takes twice as long.
+        twice = jnp.concatenate([codes, codes], -1)
         shifts = lax.iota(jnp.uint8, BLOCK) // (BLOCK // 2) * 4
-        codes = jnp.concatenate([codes, codes], -1) >> shifts & 15
+        codes = twice >> jnp.broadcast_to(shifts, twice.shape) & 15
     levels = codes.astype(dtype) - _top_level(bits)
     scales = lax.bitcast_convert_type(message.scales, SCALE).astype(dtype)
     # The scale may be infinite.
