@@ -15,6 +15,7 @@ import gc
 import importlib.metadata
 import math
 import os
+import re
 import signal
 import sys
 import zlib
@@ -89,6 +90,10 @@ SLOW_FOLDERS = (
 )
 # Of a test's slow cases, this share is not `long`, and at least one.
 USUAL_SHARE = 0.25
+# These calls of tests/support/registry.py come first in that share.
+MAIN_CALLS = re.compile(
+    r"\b(detag_default|all_reduce_int4|def_a_block|apam|mll_sgd|send_less)\b"
+)
 # Here, each case is a promise of its own: a page, a law, a paper, or a stored file.
 WITH_ALL_CASES = "tests/documents/", "tests/laws/", "tests/papers/", "tests/stored/"
 MOST_PROCESSES = 4  # Each takes about 2 GB, and compiles much of what the others do.
@@ -119,16 +124,20 @@ def pytest_itemcollected(item):
 def pytest_collection_modifyitems(items):
     """Gives the marker `long` to most of the slow cases of each test.
 
-    A checksum of their names picks the others. So they are the same in each run, and
-    two tests over the same algorithms keep different ones.
+    After the main calls, a checksum of their names picks the others. So they are the
+    same in each run, and two tests over the same algorithms keep different ones.
     """
+
+    def place(case):
+        return not MAIN_CALLS.search(case.name), zlib.crc32(case.nodeid.encode())
+
     tests = collections.defaultdict(list)
     for item in items:
         is_slow, is_long = map(item.get_closest_marker, ["slow", "long"])
         if is_slow and not is_long and not item.nodeid.startswith(WITH_ALL_CASES):
             tests[item.nodeid.partition("[")[0]].append(item)
     for cases in tests.values():
-        cases.sort(key=lambda case: zlib.crc32(case.nodeid.encode()))
+        cases.sort(key=place)
         for case in cases[math.ceil(USUAL_SHARE * len(cases)) :]:
             case.add_marker("long")
 

@@ -20,7 +20,7 @@ def test_waiting():
     pass
 
 @pytest.mark.slow
-@pytest.mark.parametrize("k", range(5))
+@pytest.mark.parametrize("k", [0, 1, "apam", "mll_sgd", 4])
 def test_cases(k):
     pass
 
@@ -38,10 +38,11 @@ def test_training():
         (["-m", "slow"], 15),
         (["-m", "slow and not long"], 10),
         (["-m", "long"], 5),
+        (["-m", "not long", "-k", "apam or mll_sgd"], 4),
         (["tests"], 21),
         (["-k", "waiting"], 2),
     ],
-    ids=["default", "slow", "usual", "long", "folder", "keyword"],
+    ids=["default", "slow", "usual", "long", "main calls", "folder", "keyword"],
 )
 def test_the_tests_of_a_command(words, passed, tmp_path, repository_on_path):
     (tmp_path / "tests/engine").mkdir(parents=True)
