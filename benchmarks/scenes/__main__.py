@@ -97,8 +97,9 @@ def step_times(
     if on_fast_hosts := [x for x in names if x.endswith(FAST_ONLY)]:
         time_calls(scene.without_slow_hosts(), on_fast_hosts)
     if APAM in scene.calls:
-        times[APAM] = [asynchronous.step_time(job, scene.waits) for _ in range(REPEATS)]
-        on_fast_network[APAM] = [asynchronous.step_time(job, [1] * job.workers)]
+        times[APAM] = [asynchronous.step_time(scene, job) for _ in range(REPEATS)]
+        equal_hosts = scene._replace(waits=(1,) * job.workers)
+        on_fast_network[APAM] = [asynchronous.step_time(equal_hosts, job)]
     return times, on_fast_network
 
 

@@ -1,6 +1,6 @@
 """APAM in the engine, with a process for each worker, which talk over loopback."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 import jax
@@ -8,7 +8,7 @@ import numpy as np
 
 import decentral_jax as dj
 from benchmarks.scenes import steps
-from benchmarks.scenes.settings import APAM, COMPUTE, master
+from benchmarks.scenes.settings import APAM, COMPUTE, Scene, master
 from benchmarks.scenes.waiting import after_wait
 from experiments.suite.calls import Job
 from experiments.suite.tasks import take
@@ -16,15 +16,15 @@ from experiments.suite.tasks import take
 TIMED_STEPS = 100
 
 
-def step_time(job: Job, waits: Sequence[float]) -> float:
+def step_time(scene: Scene, job: Job) -> float:
     """Returns the milliseconds for as many gradients as an all-reduce has in a step."""
-    job = steps.stretched(job, APAM, TIMED_STEPS)
+    job = steps.stretched(scene, job, APAM, TIMED_STEPS)
     task, n = job.task, job.workers
 
     def batches(worker: int) -> Iterator[Any]:
         for batch in task.batches(n, seed=0):
             own = take(batch, slice(worker, None, n))
-            yield own, np.float32(waits[worker] * COMPUTE)
+            yield own, np.float32(scene.waits[worker] * COMPUTE)
 
     def loss(params: Any, examples: Any) -> Any:
         return task.model.apply({"params": params}, examples, train=True)

@@ -6,12 +6,13 @@ import subprocess
 import sys
 import types
 
+import flax.linen as nn
 import jax
 import numpy as np
 import pytest
 
-from benchmarks.scenes import rivals, steps
-from benchmarks.scenes.settings import APAM, FAST_ONLY, SCENES
+from benchmarks.scenes import asynchronous, rivals, steps
+from benchmarks.scenes.settings import APAM, COMPUTE, FAST_ONLY, SCENES
 from experiments.suite.calls import Job
 from experiments.suite.tasks import Task, cosine
 from tests.support.paths import ROOT
@@ -47,6 +48,25 @@ def test_only_apam_takes_an_update_for_each_gradient(name, updates, workers):
     job = Job(Task(None, None, None, 4, {}, cosine, {}), "AdamW", workers=4)
     run = steps.stretched(SCENES["slow-host"], job, name, 100)
     assert (run.task.steps, run.workers) == (updates, workers)
+
+
+@pytest.mark.filterwarnings("ignore:os.fork.. was called:RuntimeWarning")  # by Ray
+@pytest.mark.usefixtures("standard_promotion")
+def test_a_step_of_apam_includes_the_waits_of_its_hosts(monkeypatch):
+    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+    pytest.importorskip("ray")
+
+    class Line(nn.Module):
+        @nn.compact
+        def __call__(self, x, train):
+            return (nn.Dense(1)(x) ** 2).mean()
+
+    monkeypatch.setattr(asynchronous, "TIMED_STEPS", 10)
+    x = np.ones((16, 3), np.float32)
+    task = Task(Line(), x, x, 4, {"AdamW": 0.01}, cosine, {})
+    scene = SCENES["slow-host"]._replace(waits=(8, 8))
+    milliseconds = asynchronous.step_time(scene, Job(task, "AdamW", workers=2))
+    assert milliseconds > 0.5 * 8 * 1000 * COMPUTE
 
 
 RELAYED = """
