@@ -90,10 +90,6 @@ SLOW_FOLDERS = (
 )
 # Of a test's slow cases, this share is not `long`, and at least one.
 USUAL_SHARE = 0.25
-# These calls of tests/support/registry.py come first in that share.
-MAIN_CALLS = re.compile(
-    r"\b(detag_default|all_reduce_int4|def_a_block|apam|mll_sgd|send_less)\b"
-)
 # Here, each case is a promise of its own: a page, a law, a paper, or a stored file.
 WITH_ALL_CASES = "tests/documents/", "tests/laws/", "tests/papers/", "tests/stored/"
 MOST_PROCESSES = 4  # Each takes about 2 GB, and compiles much of what the others do.
@@ -124,12 +120,14 @@ def pytest_itemcollected(item):
 def pytest_collection_modifyitems(items):
     """Gives the marker `long` to most of the slow cases of each test.
 
-    After the main calls, a checksum of their names picks the others. So they are the
+    After the central calls, a checksum of their names picks the others. So they are the
     same in each run, and two tests over the same algorithms keep different ones.
     """
+    from tests.support.registry import CENTRAL  # once its assertions are rewritten
 
     def place(case):
-        return not MAIN_CALLS.search(case.name), zlib.crc32(case.nodeid.encode())
+        is_central = any(word in CENTRAL for word in re.findall(r"\w+", case.name))
+        return not is_central, zlib.crc32(case.nodeid.encode())
 
     tests = collections.defaultdict(list)
     for item in items:

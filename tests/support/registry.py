@@ -1103,4 +1103,7 @@ _mark("powersgd", "ringleader", needs_init_of_parts=True)
 
 # The papers and the recommended calls, which run the costly shared tests. D-GraB orders
 # examples, so it is in `subjects.py`.
-CENTRAL = "detag_default", "detagm", "def_a_block", "apam", "mll_sgd", "send_less"
+CENTRAL = (
+    *("detag_default", "detagm", "def_a_block", "apam", "mll_sgd"),
+    *("send_less", "all_reduce_int4"),
+)
