@@ -18,6 +18,7 @@ from decentral_jax._collectives.axis import WorkerAxis
 from decentral_jax._collectives.packing import BUCKET_BYTES
 from decentral_jax._collectives.stacking import stacked
 from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.varying import grouped
 
 Leaves = list[jax.Array]
 
@@ -47,11 +48,8 @@ def mean_of_different(
         kept = iter(mean_of_different(frozen, axis, [True] * len(frozen)))
         means = iter(axis.mean([x for x, is_frozen in pairs if not is_frozen]))
         return [next(kept if is_frozen else means) for is_frozen in may_be_frozen]
-    groups: dict[tuple[str, int], list[int]] = {}
-    for i, (x, is_apart) in enumerate(zip(leaves, may_be_frozen, strict=True)):
-        key = ("large", i) if x.nbytes >= BUCKET_BYTES else ("small", is_apart)
-        groups.setdefault(key, []).append(i)
-    return mean_unless_equal(axis, tuple(map(tuple, groups.values())), leaves)
+    groups = grouped(may_be_frozen, [x.nbytes >= BUCKET_BYTES for x in leaves])
+    return mean_unless_equal(axis, tuple(map(tuple, groups)), leaves)
 
 
 @functools.partial(jax.jit, static_argnums=(0, 1))

@@ -19,7 +19,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from decentral_jax._collectives.model_axes import model_axes
 from decentral_jax._core.checks import check_axis_name, check_int
 from decentral_jax._core.numbers import PyTree, wide
-from decentral_jax._core.varying import Axes, groups_by_type
+from decentral_jax._core.varying import Axes, grouped, groups_by_type
 
 # A tree of partition specs, of which each applies to a subtree; a function from an
 # array, without worker axes, to its spec; or None for arrays that are not split.
@@ -248,10 +248,7 @@ def groups_that_may_join(name: str, leaves: Sequence[Any]) -> list[list[int]]:
     if not all(id(x) in by_id for x in leaves):
         check_may_join(name)
         return groups_by_type(leaves)
-    groups: dict[Axes, list[int]] = {}
-    for number, x in enumerate(leaves):
-        groups.setdefault(by_id[id(x)], []).append(number)
-    return list(groups.values())
+    return grouped(by_id[id(x)] for x in leaves)
 
 
 def for_squared_norm(name: str, tree: PyTree) -> PyTree:

@@ -7,7 +7,7 @@ these include 0, so that Adam leaves unused rows alone.
 
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -16,7 +16,7 @@ from jax import lax
 from decentral_jax._collectives.devices import are_split
 from decentral_jax._collectives.packing import BUCKET_BYTES, concatenated, parts_of
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._core.varying import barrier, varying_axes
+from decentral_jax._core.varying import barrier, grouped, varying_axes
 
 BLOCK = 64  # entries
 # It has the range of float32, so that neither small nor large gradients need a floor.
@@ -87,11 +87,12 @@ def in_blocks(*trees: PyTree) -> tuple[Callable[[PyTree], list], Callable[..., P
     are_complex = [*map(jnp.iscomplexobj, leaves)]
     sizes = [jnp.size(x) * (1 + jnp.iscomplexobj(x)) for x in leaves]
     counts = [math.ceil(size / BLOCK) for size in sizes]
-    groups: dict[Any, list[int]] = {}
-    for i, arrays in enumerate(zip(*map(structure.flatten_up_to, trees), strict=True)):
-        is_alone = are_split() or 4 * BLOCK * counts[i] >= BUCKET_BYTES
-        kind = tuple((jnp.result_type(x), varying_axes(x)) for x in arrays)
-        groups.setdefault(i if is_alone else kind, []).append(i)
+    kinds = [
+        tuple((jnp.result_type(x), varying_axes(x)) for x in arrays)
+        for arrays in zip(*map(structure.flatten_up_to, trees), strict=True)
+    ]
+    are_alone = [are_split() or 4 * BLOCK * count >= BUCKET_BYTES for count in counts]
+    groups = grouped(kinds, are_alone)
 
     def blocks_of(leaf: jax.typing.ArrayLike) -> jax.Array:
         entries = jnp.ravel(leaf)
@@ -103,11 +104,11 @@ def in_blocks(*trees: PyTree) -> tuple[Callable[[PyTree], list], Callable[..., P
 
     def cut(tree: PyTree) -> list[jax.Array]:
         blocks = [*map(blocks_of, structure.flatten_up_to(tree))]
-        return [concatenated([blocks[i] for i in group]) for group in groups.values()]
+        return [concatenated([blocks[i] for i in group]) for group in groups]
 
     def restore(arrays: list[jax.Array]) -> PyTree:
         by_number = {}
-        for array, group in zip(arrays, groups.values(), strict=True):
+        for array, group in zip(arrays, groups, strict=True):
             parts = parts_of(array, [counts[i] for i in group], 0)
             for i, part in zip(group, parts, strict=True):
                 entries = part.ravel()[: sizes[i]]

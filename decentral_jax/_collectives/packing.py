@@ -12,7 +12,7 @@ from jax import lax
 from decentral_jax._collectives.binding import BoundAxis
 from decentral_jax._collectives.devices import are_split, on_cpu, workers_per_device
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._core.varying import varying_axes
+from decentral_jax._core.varying import grouped, varying_axes
 
 # Leaves of at least this many bytes are sent alone: packing such a leaf costs a copy,
 # and saves only a negligible number of messages. An all-reduce consists of several
@@ -95,12 +95,7 @@ def joined_except(
     leaves: list[jax.Array], are_alone: Sequence[bool]
 ) -> tuple[list[jax.Array], Callable[[Sequence[jax.Array]], list[jax.Array]]]:
     """Performs `joined` with a flag for each array that stays alone."""
-    # Numbers of the leaves, by the number of a large leaf or the type of small ones.
-    buckets: dict[Any, list[int]] = {}
-    for i, (leaf, is_alone) in enumerate(zip(leaves, are_alone, strict=True)):
-        kind = leaf.dtype, varying_axes(leaf)
-        buckets.setdefault(i if is_alone else kind, []).append(i)
-    members = list(buckets.values())
+    members = grouped([(x.dtype, varying_axes(x)) for x in leaves], are_alone)
 
     # A bucket of one leaf keeps its shape; others become one vector.
     arrays = [

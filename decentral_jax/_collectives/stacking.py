@@ -4,7 +4,6 @@ XLA on CPU takes a few milliseconds to compile a kernel, and thirty if it differ
 all others. With hundreds of leaves, that is longer than training on them.
 """
 
-import math
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
@@ -20,7 +19,7 @@ from decentral_jax._collectives.packing import (
     parts_of,
 )
 from decentral_jax._core.numbers import PyTree
-from decentral_jax._core.varying import varying_axes
+from decentral_jax._core.varying import grouped, varying_axes
 
 FEWEST_STACKED = 8  # small leaves of one shape
 # A function that stacks leaves, and one that undoes it.
@@ -33,14 +32,14 @@ def stacked(*lists: Sequence[jax.Array], kinds: Sequence[Hashable] = ()) -> Stac
     Both take a list like the given ones. Arrays of which there are few of one shape, or
     that are larger, stay as they are. With `kinds`, those of a stack have one kind.
     """
-    groups: dict[Any, list[int]] = {}
-    for i, arrays in enumerate(zip(*lists, strict=True)):
-        types = tuple((x.shape, x.dtype, varying_axes(x)) for x in arrays)
-        groups.setdefault((types, kinds[i] if kinds else None), []).append(i)
+    types = [
+        tuple((x.shape, x.dtype, varying_axes(x)) for x in arrays)
+        for arrays in zip(*lists, strict=True)
+    ]
     members: list[list[int]] = []
     small = 0 if are_split() else copied_below(SMALL_BYTES)
-    for (types, _), group in groups.items():
-        size = max(math.prod(shape) * dtype.itemsize for shape, dtype, _ in types)
+    for group in grouped(zip(types, kinds, strict=True) if kinds else types):
+        size = max(arrays[group[0]].nbytes for arrays in lists)
         together = len(group) >= FEWEST_STACKED and 0 < size < small
         members += [group] if together else [[i] for i in group]
     members.sort()  # by their first arrays: if none are stacked, the order stays
@@ -79,10 +78,7 @@ def stacked_by_kind(kinds: Sequence[Hashable]) -> Stacking:
 
     Each stack has a leading axis, also that of a single array.
     """
-    groups: dict[Hashable, list[int]] = {}
-    for i, kind in enumerate(kinds):
-        groups.setdefault(kind, []).append(i)
-    members = list(groups.values())
+    members = grouped(kinds)
     stack, unstack = _stacking(members)
 
     def stack_all(arrays: list[jax.Array]) -> list[jax.Array]:

@@ -7,7 +7,7 @@ Under other maps, no array varies, and these functions add nothing to a program.
 """
 
 import functools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any
 
 import jax
@@ -41,12 +41,23 @@ def varying_along(tree: PyTree, names: Iterable[str]) -> PyTree:
     return jax.tree.map(mark, tree) if wanted else tree
 
 
+def grouped(
+    kinds: Iterable[Hashable], are_alone: Sequence[bool] = ()
+) -> list[list[int]]:
+    """Returns the numbers of the items of each kind, in the order of their first ones.
+
+    An item whose flag in `are_alone` is set has a group of its own.
+    """
+    groups: dict[Hashable, list[int]] = {}
+    for i, kind in enumerate(kinds):
+        key = ("alone", i) if are_alone and are_alone[i] else ("kind", kind)
+        groups.setdefault(key, []).append(i)
+    return list(groups.values())
+
+
 def groups_by_type(leaves: Sequence[Any]) -> list[list[int]]:
     """Returns the numbers of the leaves, in groups that vary along the same axes."""
-    groups: dict[Axes, list[int]] = {}
-    for number, x in enumerate(leaves):
-        groups.setdefault(varying_axes(x), []).append(number)
-    return list(groups.values())
+    return grouped(map(varying_axes, leaves))
 
 
 def map_groups(fn: Callable[[list], Iterable], leaves: Sequence[Any]) -> list:
