@@ -279,15 +279,21 @@ def accelerated_rounds(
     # varying, so that the loop's carry keeps its type.
     start, like, unpack = packed_for_gossip(tree, like, WorkerAxis.bind(axis_name))
 
-    def body(_, carry):
+    def with_move(_, carry):
         z, move = carry
         move = next_move(z, move, active, like, wire_dtype)
-        moved = jax.tree.map(jnp.add, z, move)
-        # A loop updates the move in place. Unrolled rounds need not store it, if it is
-        # the difference of two arrays that they have anyway.
-        return moved, move if unroll == 1 else jax.tree.map(jnp.subtract, moved, z)
+        return jax.tree.map(jnp.add, z, move), move
 
-    carry = start, jax.tree.map(jnp.zeros_like, start)
+    def with_last_value(r, carry):
+        z, before = carry
+        return with_move(r, (z, jax.tree.map(jnp.subtract, z, before)))[0], z
+
+    # A loop updates z and the move in place. Unrolled rounds have the last z anyway,
+    # and a stored move would cost them up to two more copies.
+    if unroll == 1:
+        body, carry = with_move, (start, jax.tree.map(jnp.zeros_like, start))
+    else:
+        body, carry = with_last_value, (start, start)
     return unpack(lax.fori_loop(0, rounds, body, carry, unroll=unroll)[0])
 
 
