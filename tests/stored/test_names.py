@@ -5,17 +5,10 @@ import json
 import pkgutil
 import re
 
-from tests.support.paths import ROOT
+from tests.support.pages import declared_breaks
 from tests.support.stored.archives import DATA
 
 KEYWORDS = json.loads((DATA / "names.json").read_text("utf-8"))
-
-
-def declared_breaks():
-    """Returns what the comments `<!-- breaks: A, B -->` of the changelog list."""
-    changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
-    comments = re.findall(r"<!-- breaks: (.*?) -->", changelog)
-    return {name.strip() for comment in comments for name in comment.split(",")}
 
 
 def is_field(owner, name):

@@ -72,3 +72,10 @@ def code_in(line, beginning):
     """Returns the only code in a line that has this beginning."""
     (code,) = (x for x in re.findall("`(.*?)`", line) if x.startswith(beginning))
     return code
+
+
+def declared_breaks():
+    """Returns what the comments `<!-- breaks: A, B -->` of the changelog list."""
+    changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
+    comments = re.findall(r"<!-- breaks: (.*?) -->", changelog)
+    return {name.strip() for comment in comments for name in comment.split(",")}
