@@ -1,12 +1,12 @@
 """Small leaves of a tree, joined to share one message."""
 
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax import lax
 
 from decentral_jax._collectives.binding import BoundAxis
@@ -142,8 +142,11 @@ def parts_of(x: jax.Array, sizes: Sequence[int], axis: int) -> list[jax.Array]:
     """
     if len(sizes) < MANY and (len(set(sizes)) == len(sizes) or not on_cpu()):
         return list(lax.split(x, sizes, axis))
-    places = np.cumsum([0, *sizes[:-1]], dtype=np.uint32)
-    x, starts = lax.optimization_barrier((x, list(places[:, None])))
+    # NumPy's arrays would become arguments of the `shard_map` around this, which takes
+    # a time to compile that grows with the square of their number.
+    places = itertools.accumulate(sizes[:-1], initial=0)
+    starts = [lax.full((1,), place, jnp.uint32) for place in places]
+    x, starts = lax.optimization_barrier((x, starts))
     numbers = lax.GatherDimensionNumbers(tuple(range(x.ndim)), (), (axis,))
 
     def part(start: jax.Array, size: int) -> jax.Array:

@@ -94,6 +94,23 @@ def test_twelve_layers_take_few_kernels(name):
     assert all(map(operator.le, found, MOST[name])), found
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ALGORITHMS)
+def test_no_leaf_adds_a_constant_to_the_arguments_of_the_map(name):
+    """Compiling a `shard_map` takes a time that grows with their number squared."""
+    algorithm = ALGORITHMS[name]
+    tx = algorithm.build(algorithm.optimizer(0.1), **algorithm.arguments)
+    workers = dj.Workers(algorithm.shape)
+
+    def constants(params):
+        given = jax.eval_shape(lambda: workers.replicate((params, tx.init(params))))
+        run = workers.spmd(lambda carry: step(tx, carry, 0.5))
+        operands = re.search(r"manual_computation\((.*?)\)", run.lower(given).as_text())
+        return sum("%arg" not in x for x in operands[1].split(","))
+
+    assert constants(model(48)) <= constants(model(32))
+
+
 @pytest.mark.parametrize("layers", [15, 16])
 def test_a_norm_in_the_equations_is_that_of_one_layer(layers, monkeypatch):
     """The equations get the model's own arrays, however many have one shape."""
