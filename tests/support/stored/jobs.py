@@ -668,6 +668,68 @@ JOBS["a2d2e2e"] = {
     "keys_nnx": default_detag(4, start=in_nnx(normalized_net), draws=True),
 }
 
+BLOCKS = arrays(bias=(8,), kernel=(16, 8))  # more than one block of 64 entries
+# Arrays of one shape travel side by side, and the smallest ones in their own way.
+TWINS = arrays(first=(8, 8), gain=(1,), second=(8, 8), shift=(3,))
+
+
+def with_integers(algorithm: Callable[[], Any], **options: Any) -> Job:
+    return paper(algorithm, start=BLOCKS, is_exact=False, **options)
+
+
+def rounded_mean(wire_dtype: str, optimizer: Any) -> Any:
+    return dj.all_reduce_sgd(optimizer, wire_dtype=wire_dtype)
+
+
+def waiting_optimizer() -> Any:
+    optimizer = optax.MultiSteps(adamw(0.05, 0.01, 40), 2).gradient_transformation()
+    return dj.local_sgd(dj.for_workers(optimizer), period=4, fragments=1)
+
+
+def even_skips() -> Any:
+    options = {"tau": 2, "q": 2, "rates": [[1.0, 0.5], [0.75, 0.375]], "skips": "even"}
+    return dj.mll_sgd(momentum(), topology.path(2), **options)
+
+
+# Messages of four and eight bits, and the states with `recent_sizes` or `waiting`.
+JOBS["be82859c"] = {
+    "detag": default_detag(8, start=BLOCKS),
+    "detag_nnx": default_detag(4, start=in_nnx(lambda: kernel_net(8, 4))),
+    "detag_published": JOBS["a2d2e2e"]["detag_published"],
+    "detag_local": paper(
+        lambda: detag(momentum(), lazy_ring(4), local_steps=3, rounds=2)
+    ),
+    "dsgt": paper(lambda: dj.dsgt(0.1, lazy_ring(4), order=COMBINE_FIRST)),
+    "beer": paper(
+        lambda: dj.beer(0.05, lazy_ring(4), top_quarter(), consensus_rate=0.3)
+    ),
+    "ef21": paper(lambda: dj.ef21(0.05, top_quarter())),
+    "int4": with_integers(lambda: rounded_mean("int4", clipped_adamw())),
+    "int8": with_integers(lambda: rounded_mean("int8", momentum())),
+    "int4_sharded": with_integers(
+        lambda: dj.sharded(rounded_mean("int4", clipped_adamw()), SPECS),
+        is_sharded=True,
+    ),
+    # The checkpoint records the split, on which the order in a flat state depends.
+    "int8_sharded": with_integers(
+        lambda: dj.sharded(rounded_mean("int8", optax.flatten(momentum())), SPECS),
+        is_sharded=True,
+    ),
+    "int4_local": with_integers(
+        lambda: dj.local_sgd(momentum(), period=4, fragments=1, wire_dtype="int4")
+    ),
+    "send_less": clipped_send_less(60, "mean", start=TWINS),
+    "send_less_sgd": paper(
+        lambda: send_less(momentum(), 60, None, "mean"), start=TWINS, is_exact=False
+    ),
+    "different_data": clipped_send_less(
+        30, "mean different_data", start=in_nnx(lambda: kernel_net(8, 8))
+    ),
+    "streaming": JOBS["a2d2e2e"]["streaming"],
+    "multi_steps": paper(waiting_optimizer, is_exact=False, has_new_rule=True),
+    "mll_sgd_even": paper(even_skips, {"hub": 2, "worker": 2}),
+}
+
 # The engine's master, parameters, and number of workers, by the commit.
 ENGINES: dict[str, Callable[[], tuple[Any, Any, int]]] = {
     "ce9a44b": lambda: (optax.adam(0.05), np.zeros(2, "float32"), 1),
@@ -689,4 +751,5 @@ ENGINES: dict[str, Callable[[], tuple[Any, Any, int]]] = {
         LAYER(optax.identity())[0],
         3,
     ),
+    "be82859c": lambda: (dj.ringleader(momentum(), 1), LAYER(optax.identity())[0], 1),
 }
