@@ -11,11 +11,15 @@ import optax
 
 from decentral_jax import algorithms, compression, topology, traces, transforms
 from decentral_jax._workers import Workers
+from decentral_jax.comparison import as_master, without_momentum
 
 STEPS = 8
 MOST_MATRICES = 64
 # Relative to the usual size of an entry.
 TOLERANCE = 1e-3
+# `send_less` then has a period of eight steps, with which it flattens even the mean
+# change of four workers.
+FLATTENING_RATIO = 120
 
 Sizes = dict[str, int]
 Family = tuple[str, Sizes, Callable[[], Any]]
@@ -23,43 +27,76 @@ Family = tuple[str, Sizes, Callable[[], Any]]
 
 def families(n: int) -> Iterator[Family]:
     """Yields the name, the sizes of the worker axes, and a constructor of each one."""
-    one_axis, ring, rate = {"workers": n}, topology.ring(n), 0.1
-    sign, blocks = compression.sign(), compression.random_block(4)
-    yield "all-reduce", one_axis, lambda: algorithms.all_reduce_sgd(rate)
+    yield from _advised_calls(n)
+    yield from _other_families(n)
+
+
+def _advised_calls(n: int) -> Iterator[Family]:
+    """Yields the calls that docs/choosing.md advises."""
+    one_axis = {"workers": n}
+    hubs = {"hub": 2, "worker": n // 2}
+    ring = topology.ring(n)
+    adamw = optax.adamw(0.1)
+    local_adamw = transforms.for_workers(adamw)
+    # Calls that round take SGD. Adam's first steps all have the same length, so that
+    # the last bit would often decide the level of their mean.
+    sgd = optax.sgd(0.1, momentum=0.5)
+
+    def def_a() -> optax.GradientTransformation:
+        local = transforms.for_workers(without_momentum(adamw))
+        blocks = compression.random_block(16)
+        return algorithms.detached_sgd(local, blocks, variant="DEF-A")
+
+    def racks() -> optax.GradientTransformation:
+        between = algorithms.send_less(sgd, ratio=60, axis_name="hub")
+        return optax.chain(transforms.average_gradients(axis_name="worker"), between)
+
+    def mll_sgd() -> optax.GradientTransformation:
+        return algorithms.mll_sgd(local_adamw, topology.ring(2), tau=2, q=2)
+
+    def apam() -> optax.GradientTransformation:
+        trace = traces.from_speeds(np.linspace(1, 2, n), STEPS)
+        return transforms.asynchronous(as_master(adamw, n), trace)
+
+    all_reduce = functools.partial(algorithms.all_reduce_sgd, sgd)
+    send_less = functools.partial(algorithms.send_less, sgd)
+    yield "all-reduce", one_axis, all_reduce
+    yield "int4 all-reduce", one_axis, lambda: all_reduce(wire_dtype="int4")
+    yield "int8 all-reduce", one_axis, lambda: all_reduce(wire_dtype="int8")
+    yield "send_less", one_axis, lambda: send_less(ratio=30)
+    yield "flattened mean", one_axis, lambda: send_less(ratio=FLATTENING_RATIO)
+    yield "different data", one_axis, lambda: send_less(ratio=30, different_data=True)
+    yield "DeTAG", one_axis, lambda: algorithms.detag(sgd, ring)
+    yield "D2", one_axis, lambda: algorithms.d2(local_adamw, ring.lazy(0.75))
+    yield "DEF-A", one_axis, def_a
+    yield "racks", hubs, racks
+    yield "MLL-SGD", hubs, mll_sgd
+    yield "APAM", one_axis, apam
+
+
+def _other_families(n: int) -> Iterator[Family]:
+    """Yields one call of each family that the advice leaves out."""
+    one_axis = {"workers": n}
+    ring = topology.ring(n)
+    rate = 0.1
     yield "gossip", one_axis, lambda: algorithms.d_psgd(rate, ring)
-    adam = transforms.for_workers(optax.adam(rate))
-    yield "for_workers", one_axis, lambda: algorithms.d_psgd(adam, ring)
     yield "gradient tracking", one_axis, lambda: algorithms.dsgt(rate, ring)
-    yield "DeTAG", one_axis, lambda: algorithms.detag(rate, ring)
     yield (
         "DeTAG's paper",
         one_axis,
         lambda: algorithms.detag(rate, ring, as_published=True, rounds=2),
     )
+    sign = compression.sign()
     yield (
         "compressed gossip",
         one_axis,
         lambda: algorithms.choco_sgd(rate, ring, sign, consensus_rate=0.5),
     )
-    yield (
-        "error feedback",
-        one_axis,
-        lambda: algorithms.detached_sgd(rate, blocks, variant="DEF-A"),
-    )
     yield "low rank", one_axis, lambda: algorithms.powersgd(rate, rank=2)
     yield "local steps", one_axis, lambda: algorithms.diloco(optax.sgd(rate), period=2)
     send_less = functools.partial(algorithms.send_less, rate, ratio=30, num_steps=STEPS)
-    yield "send_less", one_axis, send_less
     yield "flat rule", one_axis, lambda: send_less(outer="flat")
     yield "flat fragments", one_axis, lambda: send_less(streaming=True)
-    hubs = {"hub": 2, "worker": n // 2}
-    yield "hubs", hubs, lambda: algorithms.hl_sgd(rate, 2, tau=2, q=2)
-    trace = traces.from_speeds(np.linspace(1, 2, n), STEPS)
-    yield (
-        "asynchronous",
-        one_axis,
-        lambda: transforms.asynchronous(optax.sgd(rate), trace),
-    )
 
 
 def _train(tx: Any, targets: list[jax.Array]) -> list[jax.Array]:

@@ -30,10 +30,12 @@ FLOORS = [
     "_rules _workers",
     "transforms",
     "algorithms checkpoints data metrics peers testing",
-    "engine sites _hardware",
+    "engine sites",
     "__init__",
-    "planning __main__",
+    "planning",
     "comparison",
+    "_hardware",
+    "__main__",
 ]
 FLOOR = {room: floor for floor, rooms in enumerate(FLOORS) for room in rooms.split()}
 # The most modules directly in `decentral_jax`.

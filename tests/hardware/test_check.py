@@ -4,13 +4,16 @@ import subprocess
 import sys
 
 import jax
+import numpy as np
 import optax
 import pytest
 
 import decentral_jax as dj
 from decentral_jax.__main__ import main
 from decentral_jax._hardware import results, speed
+from decentral_jax._rules import flat_rule
 from decentral_jax._workers._compiler_options import MANY_MESSAGES
+from tests.support.pages import marked, own_text
 from tests.support.waiting import LONGEST_WAIT
 
 
@@ -67,6 +70,48 @@ def test_all_families_pass(monkeypatch, capsys, standard_promotion):
     assert capsys.readouterr().out.count(" ok ") == len([*results.families(8)])
 
 
+# For each row of the advice, words of its call, and the row of the check.
+ADVICE = {
+    'wire_dtype="int4"': "int4 all-reduce",
+    "dj.send_less(optimizer, ratio=30)": "send_less",
+    "dj.detag(": "DeTAG",
+    "dj.d2(": "D2",
+    "DEF-A": "DEF-A",
+    "`dj.send_less` between them": "racks",
+    "dj.mll_sgd(": "MLL-SGD",
+    "as_master": "APAM",
+}
+
+
+def test_each_call_of_the_advice_has_a_row():
+    table = own_text("docs/choosing.md").partition("<!-- generated: advice -->")[2]
+    rows = table.strip().partition("\n\n")[0].splitlines()[2:]
+    checked = [name for name, _, _ in results.families(4)]
+    assert rows
+    for row in rows:
+        assert any(words in row and ADVICE[words] in checked for words in ADVICE), row
+
+
+def test_the_manual_counts_the_rows():
+    assert f" {len([*results.families(4)])} calls" in marked("rows-of-the-check")
+
+
+@pytest.mark.medium
+def test_the_default_send_less_flattens_with_the_fewest_workers(
+    monkeypatch, standard_promotion
+):
+    (make,) = (make for name, _, make in results.families(4) if "flattened" in name)
+    targets = [np.random.default_rng(0).standard_normal((4, 8, 8), np.float32)]
+
+    def train():
+        run = jax.vmap(lambda x: results._train(make(), x), axis_name="workers")
+        return jax.jit(run)(targets)[0]
+
+    flattened = train()
+    monkeypatch.setattr(flat_rule, "flattened", lambda turn, iterations: turn)
+    assert np.median(abs(train() - flattened)) > 10 * results.TOLERANCE
+
+
 THREE_FAMILIES = """
 import sys
 from decentral_jax.__main__ import main
@@ -74,7 +119,7 @@ from decentral_jax._hardware import results
 
 families = results.families
 results.families = lambda n: [
-    x for x in families(n) if x[0] in ("DeTAG", "error feedback", "hubs")
+    x for x in families(n) if x[0] in ("DeTAG", "DEF-A", "MLL-SGD")
 ]
 sys.exit(main(["check"]))
 """
