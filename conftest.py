@@ -6,6 +6,8 @@ too, if a command names only their modules.
 Tests compile far longer than they compute, so XLA optimizes little. To test programs as
 users run them: `XLA_FLAGS=--xla_backend_optimization_level=3 python -m pytest`.
 
+`--accelerator` runs the tests of `ON_ONE_DEVICE` on a GPU or a TPU instead.
+
 Compiled programs are kept in `.pytest_cache`, for other tests and for later runs.
 `--cache-clear` deletes them, and `-p no:cacheprovider` runs without them.
 """
@@ -20,25 +22,45 @@ import signal
 import sys
 import zlib
 
-os.environ["JAX_PLATFORMS"] = "cpu"
-xla_flags = os.environ.get("XLA_FLAGS", "")
-if "--xla_backend_optimization_level" not in xla_flags:
-    xla_flags += (
-        " --xla_backend_optimization_level=0"
-        " --xla_llvm_disable_expensive_passes=true"
-        # Dividing a program among threads adds work, and the cores are busy anyway.
-        " --xla_cpu_parallel_codegen_split_count=1"
-        # XLA's older code generators compile faster: three times as fast in JAX 0.10.
-        # Versions that lack one of these extra options ignore it.
-        " --xla_backend_extra_options="
-        "xla_cpu_disable_new_fusion_emitters=true,xla_cpu_disable_tiled_emitter=true"
-    )
-    # Later versions use those generators only for small loops, so all count as small.
-    # JAX 0.10 cannot compile some loops that way.
-    if not importlib.metadata.version("jax").startswith("0.10."):
-        xla_flags += ",xla_cpu_small_while_loop_byte_threshold=1000000000"
-# XLA obeys the last of equal flags.
-os.environ["XLA_FLAGS"] = f"{xla_flags} --xla_force_host_platform_device_count=8"
+
+def use_cpu(devices):
+    os.environ["JAX_PLATFORMS"] = "cpu"
+    xla_flags = os.environ.get("XLA_FLAGS", "")
+    if "--xla_backend_optimization_level" not in xla_flags:
+        xla_flags += (
+            " --xla_backend_optimization_level=0"
+            " --xla_llvm_disable_expensive_passes=true"
+            # Dividing a program among threads adds work, and the cores are busy anyway.
+            " --xla_cpu_parallel_codegen_split_count=1"
+            # XLA's older code generators compile faster: three times as fast in JAX
+            # 0.10. Versions that lack one of these extra options ignore it.
+            " --xla_backend_extra_options="
+            "xla_cpu_disable_new_fusion_emitters=true,"
+            "xla_cpu_disable_tiled_emitter=true"
+        )
+        # Later versions use those generators only for small loops, so all count as
+        # small. JAX 0.10 cannot compile some loops that way.
+        if not importlib.metadata.version("jax").startswith("0.10."):
+            xla_flags += ",xla_cpu_small_while_loop_byte_threshold=1000000000"
+    # XLA obeys the last of equal flags.
+    xla_flags += f" --xla_force_host_platform_device_count={devices}"
+    os.environ["XLA_FLAGS"] = xla_flags
+
+
+def use_accelerator():
+    # Many processes share a GPU, so XLA could not time its kernels anyway.
+    os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"] = "false"
+    xla_flags = os.environ.get("XLA_FLAGS", "")
+    os.environ["XLA_FLAGS"] = f"--xla_gpu_autotune_level=0 {xla_flags}"
+
+
+# JAX reads its settings before pytest reads its options. The processes of pytest-xdist
+# have another command line, but inherit the environment.
+if "PYTEST_XDIST_WORKER" not in os.environ:
+    if "--accelerator" in sys.argv:
+        use_accelerator()
+    else:
+        use_cpu(devices=1 if "--one-cpu" in sys.argv else 8)
 os.environ["JAX_NUMPY_DTYPE_PROMOTION"] = "strict"
 # Compiled programs need not know which lines they come from.
 os.environ["JAX_TRACEBACK_IN_LOCATIONS_LIMIT"] = "0"
@@ -93,11 +115,43 @@ USUAL_SHARE = 0.25
 # Here, each case is a promise of its own: a page, a law, a paper, or a stored file.
 WITH_ALL_CASES = "tests/documents/", "tests/laws/", "tests/papers/", "tests/stored/"
 MOST_PROCESSES = 4  # Each takes about 2 GB, and compiles much of what the others do.
+MOST_PROCESSES_ON_A_GPU = 12  # Each also takes about 1 GB of the GPU's memory.
+# What `--accelerator` runs: a job, the registry, the papers, the laws, and the codecs.
+ON_ONE_DEVICE = (
+    "tests/processes/test_simulation.py",
+    "tests/contracts/test_trajectories.py::test_equals_reference_in_float32",
+    "tests/papers",
+    "tests/laws",
+    "tests/collectives/test_integers.py",
+    "tests/collectives/test_wire_dtype.py",
+    "tests/compression/test_codecs.py",
+    "tests/compression/test_planes.py",
+    "tests/compression/test_range.py",
+    "tests/compression/test_zeros_and_scales.py",
+)
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--accelerator",
+        action="store_true",
+        help="run the tests that need no fake devices on a GPU or a TPU",
+    )
+    parser.addoption(
+        "--one-cpu",
+        action="store_true",
+        help="run the tests of --accelerator on one CPU device",
+    )
+
+
+def lacks_fake_devices(option):
+    return option.accelerator or option.one_cpu
 
 
 def selects_tests(option):
     repeats_failures = getattr(option, "lf", False)
-    return any([option.file_or_dir, option.keyword, option.markexpr, repeats_failures])
+    is_named = option.file_or_dir or option.keyword or option.markexpr
+    return bool(is_named or repeats_failures or lacks_fake_devices(option))
 
 
 def pytest_ignore_collect(collection_path, config):
@@ -114,6 +168,11 @@ def pytest_itemcollected(item):
     counts_as_slow = any(map(item.get_closest_marker, ["medium", "long"]))
     if item.nodeid.startswith(SLOW_FOLDERS) or counts_as_slow:
         item.add_marker("slow")
+
+
+def pytest_runtest_setup(item):
+    if item.get_closest_marker("cpu_only") and lacks_fake_devices(item.config.option):
+        pytest.skip("needs fake CPU devices")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -148,14 +207,34 @@ def pytest_xdist_auto_num_workers(config):
     if option.capture == "no" or names_only_tests:
         return 0
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 2
+    if option.accelerator:
+        # Only one process can open a TPU.
+        is_shared = jax.default_backend() == "gpu"
+        return min(cores, MOST_PROCESSES_ON_A_GPU) if is_shared else 0
     return min(cores + selects_tests(option), MOST_PROCESSES)
 
 
 def pytest_configure(config):
+    if config.option.accelerator:
+        if jax.default_backend() == "cpu":
+            raise pytest.UsageError(
+                "--accelerator needs a GPU or a TPU, but JAX has only CPUs: install "
+                "JAX for your accelerator, and check JAX_PLATFORMS."
+            )
+        # By default, the tests' own products of matrices would keep 8 or 11 bits.
+        jax.config.update("jax_default_matmul_precision", "highest")
+    if lacks_fake_devices(config.option) and not config.option.file_or_dir:
+        config.args = [str(config.rootpath / tests) for tests in ON_ONE_DEVICE]
     if not selects_tests(config.option):
         config.option.markexpr = "not slow"
     if config.pluginmanager.has_plugin("cacheprovider"):
         keep_compiled_programs(config.cache.mkdir("jax"))
+
+
+def pytest_report_header(config):
+    if lacks_fake_devices(config.option):
+        kind = jax.devices()[0].device_kind
+        return f"jax {jax.__version__}, devices: {jax.device_count()} ({kind})"
 
 
 def keep_compiled_programs(folder):

@@ -237,6 +237,7 @@ def test_a_missing_worker_neither_gives_nor_takes(devices):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
+@pytest.mark.cpu_only
 def test_a_split_model_trains_and_its_shared_leaf_stays_equal(name):
     workers = dj.Workers(4, inner={"fsdp": 2})
     specs = {"kernel": jax.P(None, "fsdp"), "bias": jax.P()}

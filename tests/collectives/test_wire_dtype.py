@@ -211,6 +211,7 @@ COLLECTIVE = (
     ],
     ids=["mix", "average", "average of bfloat16", "mix of bfloat16"],
 )
+@pytest.mark.cpu_only
 def test_compiled_collectives_have_two_bytes_per_entry(step, dtype):
     """XLA:CPU widens collectives of bfloat16 to float32, but not those of integers."""
     workers = dj.Workers(2, devices=jax.devices()[:2])

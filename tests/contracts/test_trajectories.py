@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.layouts import LAYOUTS, named
 from tests.support.registry import ALGORITHMS, CENTRAL
-from tests.support.trajectories import expected, problem, schedule, trajectory
+from tests.support.trajectories import WORKERS, expected, problem, schedule, trajectory
 
 # test_common.py covers one device: it compares one device with eight.
 COMPARED_LAYOUTS = [layout for layout in LAYOUTS if layout != "one_device"]
@@ -78,15 +78,19 @@ def test_equals_reference_in_float64(name, layout, x64):
     np.testing.assert_allclose(path, expected(name), rtol=0, atol=1e-12)
 
 
+# With fake devices, the test above covers the others.
+HAS_FAKE_DEVICES = jax.default_backend() == "cpu" and jax.device_count() > 1
+IN_FLOAT32 = *CENTRAL, "detag_local_steps", "diloco", "send_less_streaming"
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", [*CENTRAL, "detag_local_steps", "diloco", "send_less_streaming"]
-)
+@pytest.mark.parametrize("name", IN_FLOAT32 if HAS_FAKE_DEVICES else ALGORITHMS)
 def test_equals_reference_in_float32(name):
     algorithm = ALGORITHMS[name]
     run = trajectory(algorithm.make(schedule), tuple(named(algorithm.shape)))
     data = jax.tree.map(lambda x: jnp.asarray(x, jnp.float32), problem())
-    path = LAYOUTS["shard_map"](run, algorithm.shape)(data)
+    layout = "shard_map" if jax.device_count() >= WORKERS else "one_device"
+    path = LAYOUTS[layout](run, algorithm.shape)(data)
     assert path.dtype == np.float32
     # A reference that does not move would make the comparison meaningless.
     last = expected(name)[:, -1]

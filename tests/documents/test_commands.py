@@ -116,7 +116,7 @@ def launches(command):
 
 def runs_tests(command):
     """The test files exist, and so do the options."""
-    options = r" (-k (\"[^\"]+\"|\S+)|-m slow)"
+    options = r" (-k (\"[^\"]+\"|\S+)|-m slow|--accelerator)"
     words = shlex.split(re.sub(options, "", command))
     for word in words[words.index("pytest") + 1 :]:
         assert word.startswith("tests/")

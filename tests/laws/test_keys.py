@@ -21,6 +21,7 @@ from flax.training.train_state import TrainState
 
 import decentral_jax as dj
 from tests.support.laws import LARGE_RUN
+from tests.support.layouts import first_devices
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -117,7 +118,9 @@ LAYOUTS = {
     "one device": lambda: dj.Workers(N, jax.devices()[:1]),
     "one each": lambda: dj.Workers(N),
     "folded hubs": lambda: dj.Workers({"hub": 2, "worker": 2}, jax.devices()[:2]),
-    "explicit": lambda: dj.Workers(N, inner={"fsdp": 2}, explicit=True),
+    "explicit": lambda: dj.Workers(
+        N, first_devices(2 * N), inner={"fsdp": 2}, explicit=True
+    ),
 }
 
 

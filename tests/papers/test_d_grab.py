@@ -238,6 +238,7 @@ def test_d_grab_sends_slices():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["pair_balance", "d_grab"])
+@pytest.mark.cpu_only
 def test_gradients_of_dense_layers_are_rearranged_once(name):
     """A step needs memory for the gradients and one copy, and little more."""
     tx, kernel = METHODS[name][0](8, 4), jnp.ones((256, 128))
@@ -273,6 +274,7 @@ def test_all_workers_receive_sketches_or_differences(options, kept):
 
 
 @pytest.mark.slow
+@pytest.mark.cpu_only
 def test_one_device_balances_gathered_vectors_once():
     """Not once per worker, although each worker's state holds the whole sum."""
     n, vectors = 16, np.ones((16, 2, 1000), np.float32)

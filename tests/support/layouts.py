@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 from jax.sharding import AxisType, Mesh, PartitionSpec
 
 import decentral_jax as dj
@@ -18,6 +19,13 @@ Shape = int | dict[str, int]
 def named(shape: Shape) -> dict[str, int]:
     """Names and sizes of the worker axes: one default axis, or several levels."""
     return shape if isinstance(shape, dict) else {"workers": shape}
+
+
+def first_devices(count: int) -> list[jax.Device]:
+    """Returns so many devices, or skips the test, as on a machine with one GPU."""
+    if jax.device_count() < count:
+        pytest.skip(f"needs {count} devices")
+    return jax.devices()[:count]
 
 
 def nested_vmap(fn: Callable, shape: Shape = 8, **options: Any) -> Callable:
@@ -54,7 +62,7 @@ def _vmap(fn: Callable, shape: Shape) -> Callable:
 def shard_map(fn: Callable, shape: Shape, check_vma: bool = True) -> Callable:
     """One worker per device, with `jax.shard_map` directly."""
     names, sizes = tuple(named(shape)), tuple(named(shape).values())
-    devices = np.array(jax.devices()[: int(np.prod(sizes))]).reshape(sizes)
+    devices = np.array(first_devices(int(np.prod(sizes)))).reshape(sizes)
     mesh = Mesh(devices, names, axis_types=(AxisType.Auto,) * len(names))
 
     def one_device(*args):
@@ -78,12 +86,12 @@ def _pmap(fn: Callable, shape: Shape) -> Callable:
     (name, size), *inside = named(shape).items()
     if inside:
         fn = nested_vmap(fn, dict(inside))
-    return jax.pmap(fn, axis_name=name, devices=jax.devices()[:size])
+    return jax.pmap(fn, axis_name=name, devices=first_devices(size))
 
 
 def on_devices(num_devices: int) -> Callable:
     def build(fn: Callable, shape: Shape) -> Callable:
-        return dj.Workers(shape, devices=jax.devices()[:num_devices]).spmd(fn)
+        return dj.Workers(shape, devices=first_devices(num_devices)).spmd(fn)
 
     return build
 
