@@ -23,6 +23,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral_jax._core.numbers import power_of_two_near
 from decentral_jax._rules import block_rule
 from decentral_jax._rules.block_rule import squared_norms
 
@@ -102,7 +103,7 @@ def change(common: jax.Array, difference: jax.Array) -> Change:
     old = jnp.where(has_changed, common, 0)
     new = old - difference
     squared_length = squared_norms(old)
-    along = _dot(difference, old) / jnp.where(squared_length > 0, squared_length, 1)
+    along = nearest_multiples(difference, old)
     turns = difference - along * old
 
     # A row that has only decayed, such as an unused one of a table, has not turned.
@@ -117,6 +118,17 @@ def change(common: jax.Array, difference: jax.Array) -> Change:
     # A row that has passed through zero has a negative length.
     length = jnp.where(along > 1, -_lengths(new), _lengths(new))
     return _compressed(turns, length - _lengths(old))
+
+
+def nearest_multiples(change: jax.Array, rows: jax.Array) -> jax.Array:
+    """Returns the multiple of each row that is nearest to its change.
+
+    It is about 0 for a row so short that some of its squares may vanish.
+    """
+    info = jnp.finfo(rows.dtype)
+    squares = squared_norms(rows)
+    is_long = squares > float(info.tiny / info.eps)
+    return jnp.sum(change * rows, -1, keepdims=True) / jnp.where(is_long, squares, 1)
 
 
 def merge(
@@ -217,9 +229,12 @@ def flattened(
         polynomial = cubic * square + product(quintic * square, square)
         return linear * x + product(polynomial, x)
 
+    # If some squares vanished, the norm would be too small, and the iterations explode.
+    scale = power_of_two_near(_largest_magnitudes(matrix, tiles))
+    matrix = matrix / scale
     norm = _norms(matrix, tiles)
     flat = jax.lax.fori_loop(0, iterations, iterate, _divided(matrix, norm))
-    return norm * _divided(flat, _norms(flat, tiles))
+    return scale * norm * _divided(flat, _norms(flat, tiles))
 
 
 def gain(agreement: jax.Array, rule: Rule) -> jax.Array:
@@ -266,7 +281,10 @@ def outer_step(
     turned = jnp.where(length < 0, -old, old) - step
     restored = _restored(squared_norms(old), length, move, rule, steps)
     length = jnp.where(restored > 0, jnp.sqrt(length**2 + restored), jnp.abs(length))
-    return old - turned * _divided(length, _lengths(turned)), momentum
+    # On a GPU, x / x may differ from 1, and would move a row that rests.
+    rests = jnp.all(turned == old, -1, keepdims=True) & (move.growths == 0)
+    factor = jnp.where(rests & (restored <= 0), 1, _divided(length, _lengths(turned)))
+    return old - turned * factor, momentum
 
 
 def _restored(
@@ -301,10 +319,6 @@ def _compressed(turns: jax.Array, growths: jax.Array) -> Change:
     return Change(block_rule.encode(turns), growths.astype(jnp.bfloat16))
 
 
-def _dot(a: jax.Array, b: jax.Array) -> jax.Array:
-    return jnp.sum(a * b, -1, keepdims=True)
-
-
 def _lengths(rows: jax.Array) -> jax.Array:
     return jnp.sqrt(squared_norms(rows))
 
@@ -314,6 +328,14 @@ def _norms(matrix: jax.Array, tiles: jax.Array | None) -> jax.Array:
     if tiles is None:
         return jnp.linalg.norm(matrix)
     return jnp.sqrt(_sum_in_tiles(squared_norms(matrix), tiles))
+
+
+def _largest_magnitudes(matrix: jax.Array, tiles: jax.Array | None) -> jax.Array:
+    """Returns the largest magnitude in a matrix, or that in each row's tile."""
+    if tiles is None:
+        return jnp.max(jnp.abs(matrix))
+    of_rows = jnp.max(jnp.abs(matrix), -1)
+    return jnp.max(jnp.where(tiles == tiles.T, of_rows, 0), -1, keepdims=True)
 
 
 def _sum_in_tiles(column: jax.Array, tiles: jax.Array) -> jax.Array:

@@ -254,7 +254,7 @@ def _filler(codec: Codec, dtype: jnp.dtype) -> float:
     """
     if not (isinstance(codec, BlockQuantize) and codec.keep_zeros):
         return 0.0
-    # Devices flush the subnormal numbers of float32 to 0.
+    # CPUs and TPUs flush the subnormal numbers of float32 to 0; GPUs keep them.
     smallest = float(jnp.finfo(dtype).smallest_subnormal)
     return max(smallest, float(jnp.finfo(widened(dtype)).tiny))
 

@@ -72,3 +72,50 @@ def test_a_row_that_shrinks_slowly_and_hardly_turns_keeps_shrinking():
     expected, _ = flat.outer_step(row, 0 * row, turn, [-0.02], 1 / 8, 16, np.inf)
     np.testing.assert_allclose(row - step, expected, rtol=1e-5)
     assert np.linalg.norm(row - step) < 0.982
+
+
+# Squares vanish below 1e-19, or on a GPU below 1e-23, and overflow above 1e19.
+POWERS = np.ldexp(np.float32(1), np.arange(-100, 100))[:, None, None]
+
+
+def normal(seed, *shape):
+    return np.random.default_rng(seed).standard_normal(shape, np.float32)
+
+
+@pytest.mark.parametrize("shape", [(64, 8), (8, 64)])
+def test_flattening_does_not_depend_on_the_unit(shape):
+    matrix = normal(0, *shape)
+    results = jax.jit(jax.vmap(lambda x: flattened(x, 5)))(POWERS * matrix)
+    np.testing.assert_allclose(results / POWERS - flattened(matrix, 5), 0, atol=1e-4)
+
+
+def test_each_tile_is_flattened_in_its_own_unit():
+    first, second = normal(0, 2, 8, 32)
+    tiles = jnp.repeat(jnp.arange(2), 8)[:, None]
+
+    def both(power):
+        flat = flattened(jnp.concatenate([power * first, second]), 5, tiles)
+        return jnp.concatenate([flat[:8] / power, flat[8:]])
+
+    expected = np.concatenate([flattened(first, 5), flattened(second, 5)])
+    results = np.asarray(jax.jit(jax.vmap(both))(POWERS))
+    np.testing.assert_allclose(results - expected, 0, atol=1e-4)
+
+
+def test_the_part_along_a_faded_row_is_no_longer_than_the_change():
+    rows = POWERS[:130] * normal(0, 16, 64)
+    change = normal(0, 16, 64)[None]
+    parts = np.asarray(flat_rule.nearest_multiples(change, rows)) * rows
+    assert np.all(np.abs(parts) <= 1.001 * np.abs(change))
+
+
+def test_rows_rest_although_the_division_is_inexact(monkeypatch):
+    """On a GPU, a quotient may be off by two units of its last digit."""
+    exact = flat_rule._divided
+    monkeypatch.setattr(flat_rule, "_divided", lambda *x: exact(*x) * (1 + 2**-22))
+    rows = jnp.asarray(normal(0, 6, 16))
+    moves = np.float32(np.arange(6) < 2)[:, None]
+    move = Move(0.01 * moves * normal(1, 6, 16), 0.01 * moves, jnp.array(1 / 8))
+    step, _ = flat_rule.outer_step(rows, 0 * rows, move, Rule(), steps=16)
+    assert step[:2].all()
+    assert not step[2:].any()

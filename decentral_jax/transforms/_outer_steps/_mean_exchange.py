@@ -196,19 +196,12 @@ def _idle_rows(change: jax.Array, model: jax.Array) -> _IdleRows | None:
     def is_only(decay: jax.Array, rest: jax.Array) -> jax.Array:
         return rest < lengths * jnp.minimum(rounding, decay**2)
 
-    along = _along(change, model)
+    along = flat_rule.nearest_multiples(change, model)
     across = squared_norms(change - along * model)
     terms = jnp.stack([along, jnp.ones_like(along)])
     total, count = jnp.where(is_only(along, across), terms, 0).reshape(2, -1).sum(1)
     decay = (total / jnp.maximum(count, 1)).reshape((1,) * change.ndim)
     return _IdleRows(is_only(decay, across + (along - decay) ** 2 * lengths), decay)
-
-
-def _along(change: jax.Array, model: jax.Array) -> jax.Array:
-    """Returns the multiple of each row of the model that is nearest to its change."""
-    lengths = squared_norms(model)
-    products = jnp.sum(change * model, -1, keepdims=True)
-    return products / jnp.where(lengths > 0, lengths, 1)
 
 
 def _flattening(mean: PyTree, model: PyTree, flatness: float) -> tuple[PyTree, PyTree]:
@@ -223,7 +216,7 @@ def _flattening(mean: PyTree, model: PyTree, flatness: float) -> tuple[PyTree, P
         # Entries that nobody has changed stay out, and so keep their values.
         has_changed = mean != 0
         model = jnp.where(has_changed, model, 0)
-        turn = mean - _along(mean, model) * model
+        turn = mean - flat_rule.nearest_multiples(mean, model) * model
         flat = flat_rule.flattened(turn, flat_rule.Rule().iterations)
         return jnp.where(has_changed, flatness * (flat - turn), 0)
 
