@@ -116,7 +116,7 @@ TREES = USUAL | {
 
 LAYOUTS = {
     "one device": lambda: dj.Workers(N, jax.devices()[:1]),
-    "one each": lambda: dj.Workers(N),
+    "one each": lambda: dj.Workers(N, first_devices(N)),
     "folded hubs": lambda: dj.Workers({"hub": 2, "worker": 2}, jax.devices()[:2]),
     "explicit": lambda: dj.Workers(
         N, first_devices(2 * N), inner={"fsdp": 2}, explicit=True
