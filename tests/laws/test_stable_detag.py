@@ -156,6 +156,8 @@ def distance(path, quarter):
 @pytest.mark.usefixtures("standard_promotion")
 @pytest.mark.parametrize(("call", "graph"), RUNS)
 def test_detag_converges_where_the_all_reduce_does(call, graph):
+    if "fastest" in graph:
+        pytest.importorskip("cvxpy")
     topology, promises = GRAPHS[graph](), PROMISES[call] * DRAWS
     rng = np.random.default_rng(zlib.crc32(graph.encode()))
     losses = drawn_losses(rng, topology.num_workers, promises)
