@@ -142,6 +142,20 @@ def test_master_weights_keep_their_further_digits_through_exchanges(dtype):
     np.testing.assert_allclose(found, 1.5 - 0.5 * (1 - 1e-4) ** 2000, atol=0.02)
 
 
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+def test_master_weights_of_any_size_stay_without_a_move(dtype):
+    """Below 6e-5, the numbers of float16 are subnormal."""
+    digits = np.random.default_rng(0).uniform(-2, 2, (44, 16))
+    master = jnp.asarray(np.ldexp(digits, np.arange(-30, 14)[:, None]), "float32")
+    params = master.astype(dtype)
+    tx = with_following_masters(
+        optax.with_extra_args_support(with_master_weights(optax.sgd(0.1)))
+    )
+    state = tx.init(params) | {"master": master}
+    _, state = jax.jit(tx.update)(jnp.zeros_like(params), state, params)
+    np.testing.assert_array_equal(state["master"], master)
+
+
 @pytest.mark.medium
 def test_rounded_steps_do_not_hold_master_weights_at_a_tie():
     rounding = optax.stateless(lambda steps, _: optax.tree.cast(steps, "bfloat16"))

@@ -14,10 +14,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax import lax
 from jax.extend.core import JaxprEqn
 
-from decentral_jax._core.numbers import PyTree
+from decentral_jax._core.numbers import PyTree, rounded_like
 from decentral_jax._jaxpr_analysis.copies import PASSING, SUMS, is_move
 from decentral_jax._jaxpr_analysis.interpreter import Interpreter, Rule
 from decentral_jax._jaxpr_analysis.jaxprs import number_of
@@ -65,14 +64,12 @@ def master_follower(
 def _moved(master: jax.Array, params: jax.Array, dtype: Any) -> jax.Array:
     """Returns the parameters plus the digits of `master` that `dtype` cannot hold."""
     params = params.astype(master.dtype)
-    info = jnp.finfo(dtype)
-
-    # XLA may skip a pair of conversions, but not this.
-    def rounded(x):
-        return lax.reduce_precision(x, info.nexp, info.nmant)
-
-    if info.bits >= jnp.finfo(master.dtype).bits:
+    if jnp.finfo(dtype).bits >= jnp.finfo(master.dtype).bits:
         return params
+
+    def rounded(x):
+        return rounded_like(x, dtype)
+
     digits = jnp.nan_to_num(master - rounded(master), nan=0, posinf=0, neginf=0)
     # Near a tie, a rounded step may have ended at the other neighbor.
     has_stayed = rounded(master + (params - master) / 64) == params
