@@ -140,7 +140,8 @@ def parts_of(x: jax.Array, sizes: Sequence[int], axis: int) -> list[jax.Array]:
     compile all of these again for each place. So each part looks up its place, behind a
     barrier. That takes one operation, also under `vmap`.
     """
-    if len(sizes) < MANY and (len(set(sizes)) == len(sizes) or not on_cpu()):
+    are_few = len(sizes) < MANY and (len(set(sizes)) == len(sizes) or not on_cpu())
+    if are_few or sum(sizes) >= 2**31:  # beyond which places of 32 bits would wrap
         return list(lax.split(x, sizes, axis))
     # NumPy's arrays would become arguments of the `shard_map` around this, which takes
     # a time to compile that grows with the square of their number.

@@ -15,6 +15,7 @@ from decentral_jax._collectives import devices, integers, sequencing
 from decentral_jax._jaxpr_analysis.jaxprs import inner_programs, on_abstract_devices
 from decentral_jax.compression import _bidirectional, _selection
 from tests.support.registry import ALGORITHMS
+from tests.support.tiers import slow_except
 from tests.support.workers import workers_on
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -61,6 +62,22 @@ def test_the_papers_take_a_huge_leaf(name, shape, dtype):
     sizes = job.hubs if call.has_hubs else {"workers": 8}
     leading = (2,) * (call.microbatches > 1)
     assert not [*overflowing(traced(call.make(job), sizes, shape, dtype, leading))]
+
+
+JOINING = {
+    "quantize": lambda: dj.ef_sgd(0.1, dj.compression.quantize(8, stochastic=False)),
+    "int8": lambda: dj.all_reduce_sgd(0.1, wire_dtype="int8"),
+    "DeTAG": lambda: dj.detag(0.1, dj.topology.ring(2)),
+    "send_less": lambda: dj.send_less(0.1, ratio=30),
+}
+
+
+@pytest.mark.parametrize("name", slow_except(JOINING, "quantize"))
+def test_joined_messages_may_be_longer_than_any_index_of_32_bits(name):
+    tx = JOINING[name]()
+    step = on_abstract_devices(lambda x: tx.update(x, tx.init(x), x), {"workers": 2})
+    params = [jax.ShapeDtypeStruct((2**17, 2**12), "float32")] * 20
+    assert not [*overflowing(jax.make_jaxpr(step)(params))]
 
 
 # Ringleader holds two models per worker on each worker, so it is for small ones.
