@@ -10,7 +10,7 @@ import os
 import re
 import socket
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from decentral_jax._core.jax_private import (
     detect_cluster,
@@ -32,17 +32,59 @@ COORDINATOR = "JAX_COORDINATOR_ADDRESS"
 BIND = "JAX_COORDINATOR_BIND_ADDRESS"
 POD_INDEX = "JOB_COMPLETION_INDEX"  # of an indexed job of Kubernetes
 STEP_TASKS = "SLURM_STEP_NUM_TASKS"
-# For each way to start processes, the variables with their number, with the index of
-# this one, and with its index on its machine. The first one that is set counts, because
-# each may run within a later one.
-_STARTERS = (
-    ("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_LOCAL_RANK"),
-    # MPICH and its relatives, such as Intel MPI.
-    ("PMI_SIZE", "PMI_RANK", "MPI_LOCALRANKID"),
-    # In the shell of salloc, SLURM_NTASKS counts tasks that have not been started.
-    (STEP_TASKS, "SLURM_PROCID", "SLURM_LOCALID"),
-)
 ALONE = f"To run it alone, set {NUM_PROCESSES}=1"
+
+
+class _Starter(NamedTuple):
+    """The variables that a way to start processes sets."""
+
+    signs: tuple[str, ...]  # by which it is known
+    size: str  # the number of processes
+    rank: str  # the index of this one
+    local_rank: str  # its index on its machine
+    local_size: str = ""  # the number of processes there
+
+
+_TORCHRUN = _Starter(
+    ("TORCHELASTIC_RUN_ID",), "WORLD_SIZE", "RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE"
+)
+_FLUX = _Starter(
+    ("FLUX_JOB_SIZE",), "FLUX_JOB_SIZE", "FLUX_TASK_RANK", "FLUX_TASK_LOCAL_ID"
+)
+# PALS does not tell the number of processes, so the user must.
+_PALS = _Starter(
+    ("PALS_RANKID",),
+    NUM_PROCESSES,
+    "PALS_RANKID",
+    "PALS_LOCAL_RANKID",
+    "PALS_LOCAL_SIZE",
+)
+# The first one that has set its signs counts, because each may run within a later one.
+_STARTERS = (
+    _TORCHRUN,
+    _Starter(
+        ("OMPI_COMM_WORLD_SIZE",),
+        "OMPI_COMM_WORLD_SIZE",
+        "OMPI_COMM_WORLD_RANK",
+        "OMPI_COMM_WORLD_LOCAL_RANK",
+        "OMPI_COMM_WORLD_LOCAL_SIZE",
+    ),
+    # MPICH and its relatives, such as Intel MPI.
+    _Starter(
+        ("PMI_SIZE",), "PMI_SIZE", "PMI_RANK", "MPI_LOCALRANKID", "MPI_LOCALNRANKS"
+    ),
+    _FLUX,
+    _PALS,
+    # In the shell of salloc, SLURM_NTASKS counts tasks that have not been started.
+    _Starter((STEP_TASKS,), STEP_TASKS, "SLURM_PROCID", "SLURM_LOCALID"),
+    # Other launchers of PyTorch. Batch scripts also export these, for all their tasks.
+    _TORCHRUN._replace(signs=("WORLD_SIZE", "RANK")),
+)
+
+
+def _starter() -> _Starter | None:
+    """Returns the way in which this process was started, if it is a known one."""
+    return next((x for x in _STARTERS if os.environ.keys() >= {*x.signs}), None)
 
 
 def host_and_port(text: str, name: str) -> tuple[str, int]:
@@ -197,9 +239,9 @@ def _own_gpus(suggested: list[Any] | None) -> list[Any] | None:
             ) from None
 
     processes = _processes_on_this_machine()
-    # SLURM tells the GPUs of each process, such as "a100:2".
+    # SLURM tells the GPUs of each task, such as "a100:2". torchrun divides a task.
     count = re.search(r"\d+$", os.environ.get("SLURM_GPUS_PER_TASK", ""))
-    own = int(count[0]) if count else 0
+    own = int(count[0]) if count and _starter() != _TORCHRUN else 0
     names = os.environ.get("CUDA_VISIBLE_DEVICES", "")
     visible = len(names.split(",")) if names else 0
     if processes == 1 or (visible and (visible == own or visible < processes)):
@@ -211,9 +253,11 @@ def _own_gpus(suggested: list[Any] | None) -> list[Any] | None:
 
 def _processes_on_this_machine() -> int:
     """Returns their number, or 0 if the environment does not tell."""
-    for name in "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS":
-        if processes := _integer(name):
-            return processes
+    starter = _starter()
+    if starter and (processes := _integer(starter.local_size)):
+        return processes
+    if starter == _FLUX and (machines := _integer("FLUX_JOB_NNODES")):
+        return math.ceil((_integer(_FLUX.size) or 0) / machines)
     return _tasks_on_this_node()
 
 
@@ -228,7 +272,9 @@ def _tasks_on_this_node() -> int:
 
 def given_numbers() -> dict[str, Any]:
     """Returns the options for JAX that the environment sets, if there are any."""
-    if {NUM_PROCESSES, PROCESS_ID} & os.environ.keys():
+    starter = _starter()
+    completes_pals = starter == _PALS and _integer(NUM_PROCESSES) != 1
+    if PROCESS_ID in os.environ or (NUM_PROCESSES in os.environ and not completes_pals):
         return {
             "num_processes": _integer(NUM_PROCESSES),
             "process_id": _integer(PROCESS_ID),
@@ -237,18 +283,17 @@ def given_numbers() -> dict[str, Any]:
     # Peers are jobs of their own, whoever has started them.
     if PEER in os.environ:
         return {"num_processes": 1, "process_id": 0}
-    for size, rank, local_rank in _STARTERS:
-        if size in os.environ:
-            if size == STEP_TASKS and _is_step_inherited():
-                return {"num_processes": 1, "process_id": 0}
-            numbers: dict[str, Any] = {
-                "num_processes": _integer(size),
-                "process_id": _integer(rank),
-            }
-            if local_rank in os.environ:
-                numbers["local_device_ids"] = _own_gpus([_integer(local_rank)])
-            return numbers
-    return {}
+    if starter is None:
+        return {}
+    if starter.size == STEP_TASKS and _is_step_inherited():
+        return {"num_processes": 1, "process_id": 0}
+    numbers: dict[str, Any] = {
+        "num_processes": _integer(starter.size),
+        "process_id": _integer(starter.rank),
+    }
+    if starter.local_rank in os.environ:
+        numbers["local_device_ids"] = _own_gpus([_integer(starter.local_rank)])
+    return numbers
 
 
 def _is_step_inherited() -> bool:
@@ -283,7 +328,7 @@ def sign_of_others() -> str:
     numbers = given_numbers()
     if processes := numbers.get("num_processes"):
         return f"was started as one of {processes}" if processes > 1 else ""
-    for name in PROCESS_ID, COORDINATOR, POD_INDEX:
+    for name in PROCESS_ID, COORDINATOR, POD_INDEX, _PALS.rank:
         if os.environ.get(name):
             return f"belongs to a job, according to {name}"
     if name := _tpus.sign_of_pod():

@@ -35,6 +35,17 @@ MPICH = {
     "MPI_LOCALNRANKS": "2",
     "JAX_COORDINATOR_ADDRESS": "localhost:1234",
 }
+ADDRESS = {"JAX_COORDINATOR_ADDRESS": "localhost:1234"}
+PYTORCH = {"WORLD_SIZE": "8", "RANK": "5", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"}
+TORCHRUN = PYTORCH | {"TORCHELASTIC_RUN_ID": "none"}
+FLUX = {
+    "FLUX_JOB_SIZE": "8",
+    "FLUX_JOB_NNODES": "4",
+    "FLUX_TASK_RANK": "5",
+    "FLUX_TASK_LOCAL_ID": "1",
+}
+PALS = {"PALS_RANKID": "5", "PALS_LOCAL_RANKID": "1", "PALS_LOCAL_SIZE": "2"}
+COUNTED_PALS = PALS | ADDRESS | {"DECENTRAL_JAX_NUM_PROCESSES": "8"}
 UNEQUAL = SLURM | {
     "SLURM_STEP_TASKS_PER_NODE": "1(x2),2,4",
     "SLURM_GPUS_PER_TASK": "1",
@@ -58,6 +69,17 @@ PLACES = {
     ),
     "one process per machine": (SLURM | {"SLURM_STEP_TASKS_PER_NODE": "1(x8)"}, None),
     "chosen": (SLURM | {"JAX_LOCAL_DEVICE_IDS": "2,3"}, [2, 3]),
+    "torchrun, in a task with two GPUs": (
+        SLURM | TORCHRUN | {"CUDA_VISIBLE_DEVICES": "0,1", "SLURM_GPUS_PER_TASK": "2"},
+        [1],
+    ),
+    "torchrun, one process per machine": (
+        TORCHRUN | ADDRESS | {"LOCAL_WORLD_SIZE": "1"},
+        None,
+    ),
+    "Flux": (FLUX | ADDRESS, [1]),
+    "Flux, one process per machine": (FLUX | ADDRESS | {"FLUX_JOB_NNODES": "8"}, None),
+    "PALS": (COUNTED_PALS, [1]),
     "Open MPI": (OPEN_MPI, [1]),
     "Open MPI, one process per machine": (
         OPEN_MPI | {"OMPI_COMM_WORLD_LOCAL_SIZE": "1"},
@@ -118,7 +140,14 @@ OURS = {
 # MPI starts its processes from one task of SLURM on each node.
 PROXY = SLURM | {"SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "2"}
 COMPLETE = [OURS, SLURM, OPEN_MPI, MPICH, PROXY | MPICH, PROXY | OPEN_MPI]
+COMPLETE += [PYTORCH | ADDRESS, PROXY | TORCHRUN, PROXY | FLUX, COUNTED_PALS]
+# A batch script has exported these for all its tasks.
+COMPLETE += [SLURM | {"WORLD_SIZE": "4", "RANK": "0"}]
 INCOMPLETE = [
+    TORCHRUN,
+    PYTORCH,
+    FLUX,
+    PALS,
     {"JAX_COORDINATOR_ADDRESS": "localhost:1234"},
     {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "JOB_COMPLETION_INDEX": "0"},
     {"PMI_SIZE": "2", "PMI_RANK": "1"},
