@@ -1,4 +1,4 @@
-"""The plain twin of each paper takes the steps of the library."""
+"""The plain twin of each paper takes the steps of the library, and has its model."""
 
 import runpy
 
@@ -32,9 +32,11 @@ def trained(tx, layout, steps=14, shape=8, choose=lambda state: 0):
             return (optax.apply_updates(params, updates), state), None
 
         params = as_tree(np.zeros(10))
-        return dj.scan(step, (params, tx.init(params)), length=steps)[0][0]
+        (params, state), _ = dj.scan(step, (params, tx.init(params)), length=steps)
+        axes = tuple(shape) if isinstance(shape, dict) else "workers"
+        return params, dj.eval_params(state, params, axis_name=axes)
 
-    return as_vectors(LAYOUTS[layout](run, shape)(TARGETS))
+    return np.stack([*map(as_vectors, LAYOUTS[layout](run, shape)(TARGETS))])
 
 
 def assert_same(library, plain):
@@ -61,6 +63,11 @@ def test_def_a(layout):
     sgd = optax.sgd(0.1, 0.5)
     tx = dj.detached_sgd(sgd, dj.compression.random_block(3), variant="DEF-A")
     assert_same(trained(tx, layout), trained(twin("def_a")(sgd, 3), layout))
+    library, plain = (
+        dj.communication_costs(x, np.zeros(300), axis_sizes={"workers": 8})
+        for x in (tx, twin("def_a")(sgd, 3))
+    )
+    assert plain.bytes_per_step == library.bytes_per_step
 
 
 def test_d_grab(layout):
