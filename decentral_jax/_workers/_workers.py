@@ -9,7 +9,7 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.sharding import AxisType, Mesh, PartitionSpec, Sharding
+from jax.sharding import AbstractMesh, AxisType, Mesh, PartitionSpec, Sharding
 
 from decentral_jax._collectives.axis import AxisName
 from decentral_jax._collectives.inner import Specs, check_inner
@@ -224,12 +224,15 @@ class Workers:
         The result is usually `Workers.sharding`. However, if each worker has several
         devices, and `x` is already on the workers' devices, the result is `x.sharding`.
         Unlike `Workers.sharding`, `x.sharding` may split one worker's part of the array
-        over that worker's devices.
+        over that worker's devices. `x` may also be a `jax.ShapeDtypeStruct`.
         """
-        placed = isinstance(x, jax.Array) and (
-            x.sharding.device_set == self.sharding.device_set
-        )
-        return x.sharding if self.inner and placed else self.sharding
+        sharding = getattr(x, "sharding", None)
+        if not self.inner or sharding is None:
+            return self.sharding
+        if isinstance(getattr(sharding, "mesh", None), AbstractMesh):
+            return self._layout.shardings(x, None, len(self.shape), *self._layout.spec)
+        is_placed = sharding.device_set == self.sharding.device_set
+        return sharding if is_placed else self.sharding
 
     @property
     def compiler_options(self) -> dict[str, Any]:

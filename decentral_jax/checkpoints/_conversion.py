@@ -19,6 +19,7 @@ Keys = tuple[str, ...]
 AVERAGING = {"count", "start", "outer"}
 ADAPTIVE_MOMENTUM = {"count", "momentum", "inner"}
 STREAMING = {"count", "common", "momentum", "measured"}
+RESIDUAL = {"count", "residual"}
 SUMMED_STEPS = {"steps", "inner"}
 FOR_WORKERS = {"count", "smoothed", "own_squares", "smoothed_squares"}
 WORKER_ADAM = {"count", "mu", "nu", "smoothed"}
@@ -61,6 +62,7 @@ class Conversion:
             self._into_for_workers(node)
             self._widen_worker_adam(node)
             self._restart_bias_correction(node)
+        self._change_wire_dtype()
 
     @property
     def is_empty(self) -> bool:
@@ -183,6 +185,12 @@ class Conversion:
                 if self._own[keys] == "float32"
                 and self._stored.get(keys) in ("bfloat16", "float16")
             )
+
+    def _change_wire_dtype(self) -> None:
+        """Begins or drops the residual of a mean, which exact messages do not have."""
+        for node in self._stored_fields.keys() ^ self._own_fields.keys():
+            if RESIDUAL in (self._stored_fields.get(node), self._own_fields.get(node)):
+                self._restart(node)
 
     def _is(self, node: Keys, fields: set[str]) -> bool:
         return fields <= self._own_fields.get(node, set())
