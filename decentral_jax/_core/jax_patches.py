@@ -1,4 +1,4 @@
-"""The two places in which the library changes JAX while it traces a step.
+"""The three places in which the library changes JAX while it traces a step.
 
 Each one only lets a call work that JAX would refuse.
 """
@@ -10,10 +10,13 @@ from collections.abc import Iterator
 from typing import Any
 
 import jax
+import jax.numpy as jnp
+from jax.sharding import NamedSharding, PartitionSpec
 
 from decentral_jax._core.jax_private import checkify_rules
 
 _JAX_AUTO_AXES = jax.sharding.auto_axes
+_JAX_CONSTRAINT = jax.lax.with_sharding_constraint
 
 
 def _auto_axes(f: Any = None, /, *, axes: Any = None, **options: Any) -> Any:
@@ -31,21 +34,57 @@ def _auto_axes(f: Any = None, /, *, axes: Any = None, **options: Any) -> Any:
     return call
 
 
+def _with_sharding_constraint(x: Any, shardings: Any) -> Any:
+    """Is `lax.with_sharding_constraint`, but leaves out the mapped axes."""
+    mesh = jax.sharding.get_abstract_mesh()
+    if not mesh.manual_axes:
+        return _JAX_CONSTRAINT(x, shardings)
+
+    def within_worker(entry: Any) -> Any:
+        if entry is None or entry is PartitionSpec.UNCONSTRAINED:
+            return entry
+        # A worker with one device has nothing to split, whatever the axis is called.
+        if mesh.are_all_axes_manual:
+            return None
+        names = entry if isinstance(entry, tuple) else (entry,)
+        return tuple(name for name in names if name not in mesh.manual_axes) or None
+
+    def constrained(sharding: Any, leaf: Any) -> Any:
+        spec = sharding.spec if isinstance(sharding, NamedSharding) else sharding
+        if not isinstance(spec, PartitionSpec):
+            return _JAX_CONSTRAINT(leaf, sharding)
+        # Under any mesh, linen's attention gives a flattened kernel the kernel's spec.
+        if len(spec) > jnp.ndim(leaf):
+            return leaf
+        own = PartitionSpec(*map(within_worker, spec))
+        if own != spec or mesh.are_all_axes_manual:
+            memory = getattr(sharding, "memory_kind", None)
+            sharding = NamedSharding(mesh, own, memory_kind=memory)
+        return _JAX_CONSTRAINT(leaf, sharding)
+
+    def of_subtree(sharding: Any, tree: Any) -> Any:
+        return jax.tree.map(functools.partial(constrained, sharding), tree)
+
+    return jax.tree.map(of_subtree, shardings, x, is_leaf=lambda node: node is None)
+
+
 _LOCK = threading.Lock()
-_TRACES: set[object] = set()  # those that need `_auto_axes` now, in all threads
+_TRACES: set[object] = set()  # those that need the two functions now, in all threads
 
 
 @contextlib.contextmanager
-def auto_axes_without_manual_ones() -> Iterator[None]:
-    """Lets `jax.sharding.auto_axes` work inside a `shard_map` over some of the axes.
+def without_manual_axes() -> Iterator[None]:
+    """Lets two functions of JAX work inside a `shard_map` over the workers' axes.
 
-    By default, it takes all axes of the mesh, and then refuses the mapped ones.
-    `nnx.Embed` calls it so for `out_sharding`. Calls that JAX accepts stay the same.
+    By default, `jax.sharding.auto_axes` takes all axes of the mesh, and then refuses
+    the mapped ones. `nnx.Embed` calls it so for `out_sharding`. And a step that was
+    written for `jax.jit` constrains its batch to an axis that has already divided it.
     """
     trace = object()
     with _LOCK:
         _TRACES.add(trace)
         jax.sharding.auto_axes = _auto_axes
+        jax.lax.with_sharding_constraint = _with_sharding_constraint
     try:
         yield
     finally:
@@ -53,6 +92,7 @@ def auto_axes_without_manual_ones() -> Iterator[None]:
             _TRACES.remove(trace)
             if not _TRACES:
                 jax.sharding.auto_axes = _JAX_AUTO_AXES
+                jax.lax.with_sharding_constraint = _JAX_CONSTRAINT
 
 
 @functools.cache

@@ -33,7 +33,7 @@ from decentral_jax._collectives.inner import (
     resolve,
 )
 from decentral_jax._core.checks import check_axis_name, check_int
-from decentral_jax._core.jax_patches import auto_axes_without_manual_ones
+from decentral_jax._core.jax_patches import without_manual_axes
 from decentral_jax._core.jax_private import inside_jit
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._core.wording import counted
@@ -175,15 +175,23 @@ class Layout:
         return numbers[block]
 
     def of_examples(self, batch: jax.Array | np.ndarray) -> Sharding:
-        """Returns the sharding of a batch `[examples, ...]` of all workers."""
-        if not self.is_explicit:
-            return self._of_examples_for_xla
+        """Returns the sharding of a batch `[examples, ...]` of all workers.
+
+        A batch that is split over a worker's devices stays so.
+        """
+        if not (self.inner or self.is_explicit):
+            return self._of_whole_examples
         first, *others = present_spec(batch, 0, self.inner) or (None,)
-        return self.split((*filter(None, self.spec), *names_in(first)), *others)
+        if not self.is_explicit and _num_parts(batch) == self.mesh.size:
+            first = names_in(first) or tuple(self.inner)  # It comes from another mesh.
+        names = *filter(None, self.spec), *names_in(first)
+        if len(batch) % math.prod(self.mesh.shape[name] for name in names):
+            names = tuple(filter(None, self.spec))
+        return self.split(names, *others)
 
     @functools.cached_property
-    def _of_examples_for_xla(self) -> Sharding:
-        """The sharding of all batches. XLA splits each one along inner Auto axes."""
+    def _of_whole_examples(self) -> Sharding:
+        """The sharding of all batches, if no worker has several devices."""
         if self.in_one_map:
             return self.replicated
         return self.split(tuple(filter(None, self.spec)))
@@ -252,8 +260,8 @@ class Layout:
         contexts = contextlib.ExitStack()
         if tuple(self.sizes) != ("workers",):
             contexts.enter_context(ALL_WORKERS(tuple(self.sizes)))
-        if self.is_explicit:
-            contexts.enter_context(auto_axes_without_manual_ones())
+        if not self.in_one_map:
+            contexts.enter_context(without_manual_axes())
         return contexts
 
     def moved(self, tree: PyTree) -> PyTree:
@@ -337,6 +345,13 @@ class Layout:
         return lambda own, shared: mapped(
             moved(own, self.spec), moved(shared, PartitionSpec())
         )
+
+
+def _num_parts(batch: jax.Array | np.ndarray) -> int:
+    """Returns into how many parts devices divide the examples of a batch."""
+    if not (isinstance(batch, jax.Array) and batch.size):
+        return 1
+    return len(batch) // batch.sharding.shard_shape(batch.shape)[0]
 
 
 def _is_ref(x: Any) -> bool:

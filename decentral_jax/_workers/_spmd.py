@@ -149,6 +149,15 @@ class Spmd(Generic[P, R]):
                 call = self._arguments.joined_with_other_processes(*call)
             self.one_worker(*call[0], **call[1])
             raise
+        except ValueError as error:
+            text = str(error).lower()
+            if "with_sharding_constraint" in text and "manual" in text:
+                error.add_note(
+                    "workers.spmd has already divided all arrays along the worker "
+                    "axes: leave these out of the constraint, or spell the call "
+                    "jax.lax.with_sharding_constraint, which does that for you."
+                )
+            raise
         note_results(results)
         if not self._layout.can_queue_calls:
             jax.block_until_ready(results)

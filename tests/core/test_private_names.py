@@ -56,10 +56,12 @@ print(step(jax.numpy.arange(2.0)), jax.jit(step)(jax.numpy.arange(2.0)))
 def test_traces_that_overlap_leave_jax_as_it_was():
     """Threads need not end in the reverse order of their starts."""
     original = jax.sharding.auto_axes
-    first, second = (jax_patches.auto_axes_without_manual_ones() for _ in range(2))
+    constraint = jax.lax.with_sharding_constraint
+    first, second = (jax_patches.without_manual_axes() for _ in range(2))
     first.__enter__()
     second.__enter__()
     first.__exit__(None, None, None)
     assert jax.sharding.auto_axes is not original
     second.__exit__(None, None, None)
     assert jax.sharding.auto_axes is original
+    assert jax.lax.with_sharding_constraint is constraint
