@@ -12,12 +12,17 @@ import pytest
 from flax import nnx
 
 import decentral_jax as dj
-from tests.support.pages import PAGES, marked, programs
+from tests.support.pages import PAGES, marked, own_text, programs
 from tests.support.paths import ROOT
 from tests.support.waiting import LONGEST_WAIT
 
 pytestmark = pytest.mark.usefixtures("no_warnings")
 WITH_OWN_TESTS = "README.md", "docs/compare.md"
+
+# A page whose programs need eight devices tells its reader to run this.
+FAKE_DEVICES = (
+    "export JAX_PLATFORMS=cpu XLA_FLAGS=--xla_force_host_platform_device_count=8"
+)
 
 
 def on_one_device(program):
@@ -25,16 +30,25 @@ def on_one_device(program):
     return program.replace("dj.Workers(8)", "dj.Workers(8, jax.devices()[:1])")
 
 
+def pages_and_devices():
+    """A page that fakes no devices must run on a machine with one GPU, or with four."""
+    for page in PAGES:
+        if programs(page) and page not in WITH_OWN_TESTS:
+            counts = [8] if FAKE_DEVICES in own_text(page) else [1, 4]
+            yield from ((page, count) for count in counts)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "page", [x for x in PAGES if programs(x) and x not in WITH_OWN_TESTS]
-)
-def test_programs_on_pages_run(page, standard_promotion, capsys):
+@pytest.mark.parametrize(("page", "count"), list(pages_and_devices()))
+def test_programs_on_pages_run(page, count, standard_promotion, capsys, monkeypatch):
     """In their order, as a reader would, and they print the numbers in comments."""
+    devices = jax.devices()[:count]
+    for name in "devices", "local_devices":
+        monkeypatch.setattr(jax, name, lambda *args, **kwargs: devices)
+    for name in "device_count", "local_device_count":
+        monkeypatch.setattr(jax, name, lambda *args, **kwargs: count)
     names: dict = {}
     for program in programs(page):
-        if page.startswith("docs/papers/"):  # They train up to seven times.
-            program = on_one_device(program)
         exec(compile(program, page, "exec"), names)
         printed = capsys.readouterr().out.splitlines()
         told = re.findall(r"^print\(.*\)  # (about )?([\d.]+|True)$", program, re.M)
@@ -57,6 +71,21 @@ def test_programs_of_training_run_in_the_tree_mode_of_nnx(standard_promotion):
             exec(compile(program, page, "exec"), names)
 
 
+def test_pages_that_fake_devices_also_hide_the_gpus():
+    """Otherwise, `jax.devices()` would list the GPUs, and not the fake devices."""
+    for page in PAGES:
+        for line in re.findall(r"export [^`\n]*device_count[^`\n]*", own_text(page)):
+            assert line == FAKE_DEVICES, page
+
+
+# As on a machine with one GPU, only the backend "cpu" has the fake devices.
+ONE_DEFAULT_DEVICE = """
+import jax
+all_devices = jax.devices
+jax.devices = lambda backend=None: all_devices(backend)[: None if backend else 1]
+"""
+
+
 @pytest.mark.medium
 def test_the_readmes_programs_run_as_they_stand(repository_on_path):
     """In a process of their own, because they create their devices."""
@@ -65,7 +94,13 @@ def test_the_readmes_programs_run_as_they_stand(repository_on_path):
         k: x for k, x in os.environ.items() if not k.startswith(("XLA", "JAX"))
     }
     done = subprocess.run(
-        [sys.executable, "-W", "error", "-c", program + with_adamw],
+        [
+            sys.executable,
+            "-W",
+            "error",
+            "-c",
+            ONE_DEFAULT_DEVICE + program + with_adamw,
+        ],
         env=variables | {"JAX_PLATFORMS": "cpu"},
         capture_output=True,
         text=True,
