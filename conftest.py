@@ -14,13 +14,11 @@ Compiled programs are kept in `.pytest_cache`, for other tests and for later run
 
 import collections
 import gc
+import hashlib
 import importlib.metadata
-import math
 import os
-import re
 import signal
 import sys
-import zlib
 
 
 def use_cpu(devices):
@@ -110,10 +108,21 @@ SLOW_FOLDERS = (
     "tests/launch/",
     "tests/processes/",
 )
-# Of a test's slow cases, this share is not `long`, and at least one.
-USUAL_SHARE = 0.25
-# Here, each case is a promise of its own: a page, a law, a paper, or a stored file.
-WITH_ALL_CASES = "tests/documents/", "tests/laws/", "tests/papers/", "tests/stored/"
+# CI divides the slow cases among so many turns, and takes one turn for each commit.
+TURNS = 4
+# These are in every turn, because each holds a promise that no faster test checks.
+IN_EVERY_TURN = (
+    # The programs of the released manual still run.
+    "tests/stored/test_programs.py::test_a_released_program_prints_what_it_did",
+    # The README's first command works.
+    "tests/experiments/papers/test_first_look.py::"
+    "test_the_five_train_on_eight_devices_beside_their_baselines",
+    # It is safe to kill a job at any moment.
+    "tests/checkpoints/test_other_jobs.py::"
+    "test_each_of_40_kills_during_a_save_resumes_bit_for_bit",
+    # Sites agree on one history.
+    "tests/sites/test_protocol.py::test_one_history_in_a_hundred_schedules",
+)
 MOST_PROCESSES = 4  # Each takes about 2 GB, and compiles much of what the others do.
 MOST_PROCESSES_ON_A_GPU = 12  # Each also takes about 1 GB of the GPU's memory.
 # What `--accelerator` runs: a job, the registry, the papers, the laws, and the codecs.
@@ -133,6 +142,12 @@ ON_ONE_DEVICE = (
 
 def pytest_addoption(parser):
     parser.addoption(
+        "--turn",
+        type=int,
+        metavar="N",
+        help=f"of the slow cases, run only those of turn N modulo {TURNS}, as CI does",
+    )
+    parser.addoption(
         "--accelerator",
         action="store_true",
         help="run the tests that need no fake devices on a GPU or a TPU",
@@ -151,7 +166,8 @@ def lacks_fake_devices(option):
 def selects_tests(option):
     repeats_failures = getattr(option, "lf", False)
     is_named = option.file_or_dir or option.keyword or option.markexpr
-    return bool(is_named or repeats_failures or lacks_fake_devices(option))
+    has_option = repeats_failures or lacks_fake_devices(option)
+    return bool(is_named or has_option or option.turn is not None)
 
 
 def pytest_ignore_collect(collection_path, config):
@@ -175,28 +191,21 @@ def pytest_runtest_setup(item):
         pytest.skip("needs fake CPU devices")
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
-    """Gives the marker `long` to most of the slow cases of each test.
+def is_in_turn(item, turn):
+    """A case's turn depends only on its name, so new tests move no others."""
+    is_promise = item.nodeid.partition("[")[0] in IN_EVERY_TURN
+    if is_promise or not item.get_closest_marker("slow"):
+        return True
+    # Unlike a CRC, this gives no pattern to names that differ in one character.
+    checksum = hashlib.sha256(item.nodeid.encode()).digest()[0]
+    return checksum % TURNS == turn % TURNS
 
-    After the central calls, a checksum of their names picks the others. So they are the
-    same in each run, and two tests over the same algorithms keep different ones.
-    """
-    from tests.support.registry import CENTRAL  # once its assertions are rewritten
 
-    def place(case):
-        is_central = any(word in CENTRAL for word in re.findall(r"\w+", case.name))
-        return not is_central, zlib.crc32(case.nodeid.encode())
-
-    tests = collections.defaultdict(list)
-    for item in items:
-        is_slow, is_long = map(item.get_closest_marker, ["slow", "long"])
-        if is_slow and not is_long and not item.nodeid.startswith(WITH_ALL_CASES):
-            tests[item.nodeid.partition("[")[0]].append(item)
-    for cases in tests.values():
-        cases.sort(key=place)
-        for case in cases[math.ceil(USUAL_SHARE * len(cases)) :]:
-            case.add_marker("long")
+def pytest_collection_modifyitems(config, items):
+    if (turn := config.option.turn) is not None:
+        left_out = [item for item in items if not is_in_turn(item, turn)]
+        items[:] = [item for item in items if is_in_turn(item, turn)]
+        config.hook.pytest_deselected(items=left_out)
 
 
 @pytest.hookimpl(optionalhook=True)

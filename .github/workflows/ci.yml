@@ -19,14 +19,16 @@ concurrency:
 jobs:
   each_change:
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
-        step: [newest, slow, long, experiments, oldest, lint, docs, gpus_oldest,
-          gpus_newest, tpus, without_flax, python_3_12, package]
+        step: [newest, slow, all_turns, experiments, oldest, lint, docs,
+          gpus_oldest, gpus_newest, tpus, without_flax, python_3_12, package]
     steps:
       - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0 # `.ci/turn` counts the commits.
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run ${{ matrix.step }}
 

@@ -1,6 +1,8 @@
-"""The default run has each case that is not slow, and a selection loses none."""
+"""Which tests a command runs, and that CI's turns lose none."""
 
+import collections
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -21,7 +23,7 @@ def test_waiting():
     pass
 
 @pytest.mark.slow
-@pytest.mark.parametrize("k", [0, 1, "apam", "mll_sgd", 4])
+@pytest.mark.parametrize("k", range(5))
 def test_cases(k):
     pass
 
@@ -37,24 +39,119 @@ def test_training():
     [
         ([], 6),
         (["-m", "slow"], 15),
-        (["-m", "slow and not long"], 10),
-        (["-m", "long"], 5),
-        (["-m", "not long", "-k", "apam or mll_sgd"], 4),
+        (["-m", "long"], 2),
         (["tests"], 21),
         (["-k", "waiting"], 2),
     ],
-    ids=["default", "slow", "usual", "long", "main calls", "folder", "keyword"],
+    ids=["default", "slow", "long", "folder", "keyword"],
 )
 def test_the_tests_of_a_command(words, passed, tmp_path, repository_on_path):
     (tmp_path / "tests/engine").mkdir(parents=True)
     (tmp_path / "tests/laws").mkdir()
     (tmp_path / "tests/test_project.py").write_text(PROJECT)
-    (tmp_path / "tests/laws/test_with_all_cases.py").write_text(PROJECT)
+    (tmp_path / "tests/laws/test_other.py").write_text(PROJECT)
     (tmp_path / "tests/engine/test_threads.py").write_text("def test_one(): pass")
     shutil.copy(ROOT / "conftest.py", tmp_path)
     command = sys.executable, "-m", "pytest", "-q", *words
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert f"\n{passed} passed" in done.stdout, done.stdout
+
+
+PROMISE = "tests/sites/test_protocol.py::test_one_history_in_a_hundred_schedules"
+TAKING_TURNS = f"""
+import pytest
+
+def test_fast():
+    pass
+
+@pytest.mark.slow
+@pytest.mark.parametrize("k", range(200))
+def test_slow(k):
+    pass
+
+@pytest.mark.long
+def test_long():
+    pass
+
+@pytest.mark.long
+@pytest.mark.parametrize("k", range(3))
+def {PROMISE.partition("::")[2]}(k):
+    pass
+"""
+
+
+@pytest.mark.slow
+def test_four_turns_in_a_row_run_each_case(tmp_path, repository_on_path):
+    (tmp_path / "tests/sites").mkdir(parents=True)
+    (tmp_path / "tests/benchmarks").mkdir()
+    (tmp_path / "tests/sites/test_protocol.py").write_text(TAKING_TURNS)
+    (tmp_path / "tests/benchmarks/test_speed.py").write_text("def test_one(): pass")
+    shutil.copy(ROOT / "conftest.py", tmp_path)
+    runs = collections.Counter()
+    for turn in range(2, 6):
+        command = sys.executable, "-m", "pytest", "-q", "--co", "--turn", str(turn)
+        output = subprocess.check_output(command, cwd=tmp_path, text=True)
+        cases = re.findall(r"^tests/\S+::\S+$", output, re.M)
+        assert 35 < len(cases) < 75
+        runs.update(cases)
+    assert len(runs) == 206
+    for case, count in runs.items():
+        assert count == (4 if case.startswith(PROMISE) or "fast" in case else 1), case
+
+
+def test_the_tests_of_every_turn_exist(pytestconfig):
+    """After a change of its name, one would run only in every fourth turn."""
+    conftest = pytestconfig.pluginmanager.get_plugin(str(ROOT / "conftest.py"))
+    assert len(conftest.IN_EVERY_TURN) >= 4
+    for test in conftest.IN_EVERY_TURN:
+        file, _, name = test.partition("::")
+        assert f"\ndef {name}(" in (ROOT / file).read_text(), test
+
+
+def turn_in(folder, chosen=""):
+    """Runs a copy of `.ci/turn`, and returns what it prints, or None if it fails."""
+    (folder / ".ci").mkdir(exist_ok=True)
+    script = shutil.copy(ROOT / ".ci/turn", folder / ".ci")
+    variables = os.environ | {"CI_TURN": chosen}
+    done = subprocess.run(["bash", script], env=variables, capture_output=True)
+    return None if done.returncode else int(done.stdout)
+
+
+def git(folder, *words):
+    author = "-c", "user.name=Test", "-c", "user.email=test@example.com"
+    command = "git", *author, "-c", "commit.gpgsign=false", *words
+    subprocess.run(command, cwd=folder, check=True, capture_output=True)
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_each_commit_has_the_next_turn(tmp_path):
+    git(tmp_path, "init")
+    turns = []
+    for _ in range(5):
+        git(tmp_path, "commit", "--allow-empty", "-m", "Change nothing")
+        turns.append(turn_in(tmp_path))
+    assert turns == [1, 2, 3, 0, 1]
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_without_its_history_the_day_gives_the_turn(tmp_path, monkeypatch):
+    """The source archive is inside another repository, whose commits do not count."""
+    whole, archive = tmp_path / "whole", tmp_path / "whole/archive"
+    archive.mkdir(parents=True)
+    git(whole, "init")
+    for _ in range(2):
+        git(whole, "commit", "--allow-empty", "-m", "Change nothing")
+    git(tmp_path, "clone", "--depth", "1", whole.as_uri(), "shallow")
+    date = tmp_path / "date"
+    date.write_text(f"#!/bin/sh\necho {7 * 86_400}\n")
+    date.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    assert [turn_in(x) for x in (whole, archive, tmp_path / "shallow")] == [2, 3, 3]
+
+
+@pytest.mark.parametrize(("chosen", "turn"), [("0", 0), ("3", 3), ("last", None)])
+def test_a_variable_repeats_a_turn(chosen, turn, tmp_path):
+    assert turn_in(tmp_path, chosen) == turn
 
 
 def output_of_pytest(*words):

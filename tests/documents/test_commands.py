@@ -151,7 +151,7 @@ def in_ci(command):
 
 def has_steps(command):
     """`.ci/run` has the steps that the command names."""
-    for step in shlex.split(command)[1:]:
+    for step in command.partition(".ci/run")[2].split():
         assert f"\nstep_{step}() {{" in (ROOT / ".ci" / "run").read_text()
 
 
@@ -245,7 +245,7 @@ COVERED = {
     r"export DECENTRAL_JAX_PEERS=.*": [f"{RECIPES}peers_by_address"],
     r"DECENTRAL_JAX_PEER=0 python peers\.py": [f"{RECIPES}peers_by_address"],
     r"export .*": [is_set],
-    r"\.ci/run .*": [has_steps],
+    r"(CI_TURN=[0-3] )?\.ci/run .*": [has_steps],
     r"pre-commit install": ["writes a hook into the checkout's Git folder"],
 }
 
