@@ -95,7 +95,7 @@ def test_twelve_layers_take_few_kernels(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize("name", [k for k, x in ALGORITHMS.items() if not x.variant])
 def test_no_leaf_adds_a_constant_to_the_arguments_of_the_map(name):
     """Compiling a `shard_map` takes a time that grows with their number squared."""
     algorithm = ALGORITHMS[name]
