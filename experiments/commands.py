@@ -12,6 +12,7 @@ import tyro
 
 from experiments import folders, named_runs, report
 from experiments.errors import UsageError, check_among, renamed
+from experiments.language import options as language
 from experiments.papers import claims, first_look, successors
 from experiments.papers.apam import command as apam
 from experiments.papers.d_grab import command as d_grab
@@ -46,6 +47,7 @@ COMMANDS: dict[str, tuple[type, Callable[..., Any]]] = {
     "def": (def_a.ErrorFeedback, def_a.run),
     "detag": (detag.DeTAG, detag.run),
     "hostile": (hostile.Hostile, hostile.run),
+    "language": (language.Language, _imported_late("language.command")),
     "mll-sgd": (mll_sgd.MultiLevel, mll_sgd.run),
     "pace": (pace.Pace, pace.run),
     "published": (published.Published, published.run),

@@ -9,7 +9,7 @@ import re
 import unicodedata
 from collections import Counter
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -125,7 +125,17 @@ def wikitext2_articles(data_dir: str | Path) -> list[str]:
 
 
 def shakespeare_subwords(data_dir: str | Path, vocabulary: int) -> Text:
-    """Returns the text "shakespeare" in a byte-pair encoding of its training part.
+    """Returns the text "shakespeare" in a byte-pair encoding of its training part."""
+    plays = _text(data_dir, "tinyshakespeare", "input.txt")
+    parts = ["".join(part) for part in _parts(list(plays))]
+    # Of the 256 bytes that it starts with, most never occur.
+    encoding = byte_pair_encoding(parts[:1], vocabulary + 256)
+    train, test = (encoding.encode(part).tokens for part in parts)
+    return _tokenize(train, test, vocabulary)
+
+
+def byte_pair_encoding(texts: list[str], vocabulary: int) -> Any:
+    """Returns a tokenizer that has learned its subwords from some texts.
 
     Raises:
       UsageError: If the package `tokenizers` is missing.
@@ -134,13 +144,9 @@ def shakespeare_subwords(data_dir: str | Path, vocabulary: int) -> Text:
         from tokenizers import ByteLevelBPETokenizer
     except ImportError:
         raise UsageError("subwords need a package: pip install tokenizers") from None
-    plays = _text(data_dir, "tinyshakespeare", "input.txt")
-    parts = ["".join(part) for part in _parts(list(plays))]
     encoding = ByteLevelBPETokenizer()
-    # Of the 256 bytes that it starts with, most never occur.
-    encoding.train_from_iterator(parts[:1], vocabulary + 256, show_progress=False)
-    train, test = (encoding.encode(part).tokens for part in parts)
-    return _tokenize(train, test, vocabulary)
+    encoding.train_from_iterator(texts, vocabulary, show_progress=False)
+    return encoding
 
 
 def _python_help() -> str:

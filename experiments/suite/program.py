@@ -31,55 +31,85 @@ class Result(NamedTuple):
     """The runs of one call."""
 
     losses: np.ndarray  # shape=(rates, seeds): on held-out data, at the end
-    # Models that a worker sends per step. Of hubs, only what leaves them counts.
-    sent: float
+    sent: float  # see `Program.models_sent`
 
 
 # From a worker's state and batch to its gradient and its new statistics.
 Gradient = Callable[[State, Batch], tuple[Any, Any]]
 
 
-def train(job: Job, call: Call, rates: Sequence[float], seeds: int) -> Result:
-    """Trains with each rate and each seed."""
-    task = job.task
-    sizes = job.hubs if call.has_hubs else {"workers": job.workers}
-    workers = dj.Workers(1 if call.is_alone else sizes)
-    batches: Callable[[int], Iterator[Batch]] = functools.partial(
-        task.batches, job.workers
-    )
-    gradient: Gradient = functools.partial(_gradient, task)
-    if call.has_epochs:
-        batches, gradient = _in_epochs(job)
+class Program:
+    """The steps of a job with one call. All rates and seeds share the compiled step."""
 
-    def start(rate: float, seed: int) -> State:
-        params, statistics = task.start(seed)
-        opt_state = jax.jit(call.make(job, rate).init)(params)
+    def __init__(self, job: Job, call: Call):
+        self._job = job
+        self._call = call
+        sizes = job.hubs if call.has_hubs else {"workers": job.workers}
+        self.workers = dj.Workers(1 if call.is_alone else sizes)
+        self._batches: Callable[[int], Iterator[Batch]] = functools.partial(
+            job.task.batches, job.workers
+        )
+        self._gradient: Gradient = functools.partial(_gradient, job.task)
+        if call.has_epochs:
+            self._batches, self._gradient = _in_epochs(job)
+        self.step = self.workers.spmd(
+            self._step_of_worker, donate_argnums=0, batch_argnames="batch"
+        )
+
+    def start(self, rate: float, seed: int) -> State:
+        """Returns the first state of all workers."""
+        return self.workers.replicate(self._start_of_worker(rate, seed))
+
+    def batches(self, seed: int) -> Iterator[Batch]:
+        """Yields the batches of a whole run."""
+        n = self._job.workers
+        stream = itertools.islice(self._batches(seed), self._job.task.steps)
+        for count, batch in enumerate(stream):
+            # One worker alone draws from the shards of all.
+            yield (
+                take(batch, slice(count % n, None, n)) if self._call.is_alone else batch
+            )
+
+    def held_out_loss(self, state: State) -> float:
+        """Returns that of the model to evaluate."""
+        task = self._job.task
+        return float(_held_out_loss(task.model, task.test, self.workers.model(state)))
+
+    def models_sent(self) -> float:
+        """Returns those of a worker per step. Of hubs, only what leaves them counts."""
+        task, workers = self._job.task, self.workers
+        state = self._start_of_worker(self._job.rate, seed=0)
+        part = take(next(self._batches(0)), slice(None, None, self._job.workers))
+        costs = costs_of_step(
+            self._step_of_worker, state, part, task.steps, workers.sizes, workers.inner
+        )
+        sent = CommunicationCosts(tuple(costs), period=None).bytes_by_axis
+        model_bytes = sum(x.nbytes for x in jax.tree.leaves(state.params))
+        return sent.get("hub", sum(sent.values())) / model_bytes
+
+    def _start_of_worker(self, rate: float, seed: int) -> State:
+        params, statistics = self._job.task.start(seed)
+        opt_state = jax.jit(self._call.make(self._job, rate).init)(params)
         return State(params, statistics, opt_state, jnp.float32(rate))
 
-    def step(state: State, batch: Batch) -> State:
-        grads, statistics = gradient(state, batch)
-        tx = call.make(job, state.rate)
+    def _step_of_worker(self, state: State, batch: Batch) -> State:
+        grads, statistics = self._gradient(state, batch)
+        tx = self._call.make(self._job, state.rate)
         updates, opt_state = tx.update(grads, state.opt_state, state.params)
         params = optax.apply_updates(state.params, updates)
         return State(params, statistics, opt_state, state.rate)
 
-    compiled = workers.spmd(step, donate_argnums=0, batch_argnames="batch")
+
+def train(job: Job, call: Call, rates: Sequence[float], seeds: int) -> Result:
+    """Trains with each rate and each seed."""
+    program = Program(job, call)
     losses = np.zeros((len(rates), seeds))
     for i, seed in np.ndindex(losses.shape):
-        state = workers.replicate(start(rates[i], seed))
-        for count, batch in enumerate(itertools.islice(batches(seed), task.steps)):
-            if call.is_alone:  # It draws from the shards of all workers.
-                batch = take(batch, slice(count % job.workers, None, job.workers))
-            state = compiled(state, batch)
-        losses[i, seed] = _held_out_loss(task.model, task.test, workers.model(state))
-
-    part = take(next(batches(0)), slice(None, None, job.workers))
-    costs = costs_of_step(
-        step, start(rates[0], 0), part, task.steps, workers.sizes, workers.inner
-    )
-    sent = CommunicationCosts(tuple(costs), period=None).bytes_by_axis
-    model_bytes = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(task.shapes()))
-    return Result(losses, sent.get("hub", sum(sent.values())) / model_bytes)
+        state = program.start(rates[i], seed)
+        for batch in program.batches(seed):
+            state = program.step(state, batch)
+        losses[i, seed] = program.held_out_loss(state)
+    return Result(losses, program.models_sent())
 
 
 def _gradient(task: Task, state: State, batch: Batch) -> tuple[Any, Any]:

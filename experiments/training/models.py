@@ -9,6 +9,7 @@ dtype of `x`, which must be floating-point, except that language models take int
 tokens and compute in float32.
 """
 
+import functools
 import math
 from collections.abc import Callable
 from typing import Any
@@ -241,12 +242,15 @@ class Transformer(nn.Module):
       width: Dimension of the embedding; the hidden layers are four times as wide.
       layers: Number of layers.
       heads: Number of attention heads, a divisor of the width.
+      mixed_precision: Whether to multiply matrices in bfloat16, and on GPUs to attend
+        with cuDNN. The parameters, the residual stream, and the logits stay float32.
     """
 
     vocabulary: int
     width: int = 64
     layers: int = 2
     heads: int = 4
+    mixed_precision: bool = False
 
     @nn.compact
     def __call__(self, tokens: jax.Array, train: bool = False) -> jax.Array:
@@ -258,15 +262,26 @@ class Transformer(nn.Module):
         shape = tokens.shape[-1], self.width
         normal = nn.initializers.normal(0.02)
         x = embed(tokens) + self.param("positions", normal, shape, jnp.float32)
+        dtype = jnp.bfloat16 if self.mixed_precision else None
+        dense = functools.partial(nn.Dense, dtype=dtype)
+        has_cudnn = self.mixed_precision and jax.default_backend() == "gpu"
+        attend = functools.partial(
+            jax.nn.dot_product_attention,
+            is_causal=True,
+            implementation="cudnn" if has_cudnn else None,
+        )
         for _ in range(self.layers):
-            split = nn.Dense(3 * self.width, use_bias=False)(nn.LayerNorm()(x))
+            split = dense(3 * self.width, use_bias=False)(nn.LayerNorm()(x))
             heads = split.reshape(*x.shape[:-1], 3, self.heads, -1)
-            query, key, value = jnp.moveaxis(heads, -3, 0)
-            found = jax.nn.dot_product_attention(query, key, value, is_causal=True)
-            x = x + nn.Dense(self.width, use_bias=False)(found.reshape(x.shape))
-            hidden = nn.gelu(nn.Dense(4 * self.width)(nn.LayerNorm()(x)))
-            x = x + nn.Dense(self.width)(hidden)
-        return embed.attend(nn.LayerNorm()(x))
+            found = attend(*jnp.moveaxis(heads, -3, 0)).reshape(x.shape)
+            x = x + dense(self.width, use_bias=False)(found).astype(x.dtype)
+            hidden = nn.gelu(dense(4 * self.width)(nn.LayerNorm()(x)))
+            x = x + dense(self.width)(hidden).astype(x.dtype)
+        if not self.mixed_precision:
+            return embed.attend(nn.LayerNorm()(x))
+        table = embed.embedding.astype(dtype)
+        features = nn.LayerNorm(dtype=dtype)(x)
+        return jnp.matmul(features, table.T, preferred_element_type=x.dtype)
 
 
 def windows(x: jax.Array, size: int) -> list[jax.Array]:
