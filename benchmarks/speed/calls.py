@@ -4,6 +4,9 @@ Residual perceptrons have few large leaves, 64 small ones, or 512 tiny ones. A
 transformer of 12 layers has 1 or 10 million parameters. The calls take turns, each for
 a whole period. A figure is the ratio of two medians of CPU seconds, or of real ones on
 accelerators. Compiling includes tracing, and is that of the update.
+
+`--one-worker` prints the milliseconds and the peak memory of one worker without its
+messages instead, which needs only one GPU. The two GPTs are for that.
 """
 
 import argparse
@@ -18,7 +21,7 @@ import jax
 import numpy as np
 
 import decentral_jax as dj
-from benchmarks.speed import papers
+from benchmarks.speed import one_worker, papers
 from benchmarks.support.model_shapes import Shapes
 from benchmarks.support.recommended import BASELINE, CALLS, Job
 from experiments.support import command
@@ -28,6 +31,7 @@ from experiments.training.models import Transformer
 USUAL = "DeTAG", "send_less-30", "send_less-200", "gossip"
 COLUMNS = "step", "update", "compiling"
 LENGTH = 32  # of a transformer's sequences
+GPT_LENGTH = 1024  # of one in mixed precision
 
 
 class Perceptron(nn.Module):
@@ -53,6 +57,8 @@ MODELS: dict[str, Model] = {
     "tiny": Perceptron(4, 128, True),
     "12-layers-1m": Transformer(1024, 80, 12),
     "12-layers-10m": Transformer(1024, 256, 12),
+    "gpt-124m": Transformer(50_304, 768, 12, heads=12, mixed_precision=True),
+    "gpt-1b": Transformer(50_304, 2048, 18, heads=16, mixed_precision=True),
 }
 
 
@@ -67,7 +73,8 @@ def batch_of(model: Model, size: int) -> tuple[np.ndarray, np.ndarray]:
     """Returns random inputs and labels. Each token of a transformer is an example."""
     rng = np.random.default_rng(0)
     if isinstance(model, Transformer):
-        shape = 2, max(size // LENGTH, 2), LENGTH
+        length = GPT_LENGTH if model.mixed_precision else LENGTH
+        shape = 2, max(size // length, 2), length
         inputs, labels = rng.integers(model.vocabulary, size=shape, dtype=np.int32)
         return inputs, labels
     inputs = rng.standard_normal((size, model.width), np.float32)
@@ -173,10 +180,16 @@ def main() -> None:
     add("--repeats", type=int, default=5, help="periods of each call")
     add("--compilations", type=int, default=3, help="of each call")
     add("--worker-adamw", action="store_true", help="in place of dj.for_workers")
+    add("--one-worker", action="store_true", help="without its messages, on a GPU")
     options = parser.parse_args()
     jax.config.update("jax_num_cpu_devices", options.workers)
-    for name in options.leaves:
-        compare(MODELS[name], options)
+    if options.one_worker:
+        one_worker.pretend_to_have_gpus(options.workers)
+    for model in map(MODELS.__getitem__, options.leaves):
+        if options.one_worker:
+            one_worker.compare(model, batch_of(model, options.batch), options)
+        else:
+            compare(model, options)
 
 
 if __name__ == "__main__":
