@@ -45,7 +45,8 @@ def without_decay(d, z, shapes):
     for leaf in leaves_of(shapes):
         if leaf.ndim < 2 or leaf.shape[-1] < 4:
             continue
-        rows = [row for row in leaf.reshape(-1, leaf.shape[-1]) if z[row].any()]
+        rows = leaf.reshape(-1, leaf.shape[-1])
+        rows = [row for row in rows if np.count_nonzero(z[row]) >= 4]
         factors = [d[row] @ z[row] / (z[row] @ z[row]) for row in rows]
         pure = [
             factor

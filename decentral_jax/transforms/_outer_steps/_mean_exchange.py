@@ -45,7 +45,7 @@ SHORTENING_POWER = 0.4
 # Where the local steps settle, an exchange multiplies the error by 1 - gain, and adds
 # the errors of compression. With those, 1.8 diverges.
 LARGEST_GAIN = 1.25
-# A shorter row may be parallel to its change by chance.
+# A row with fewer entries other than 0 may be parallel to its change by chance.
 SHORTEST_IDLE_ROW = 4
 
 
@@ -190,7 +190,8 @@ def _idle_rows(change: jax.Array, model: jax.Array) -> _IdleRows | None:
     """Returns None for a leaf without such rows as a table has."""
     if change.ndim < 2 or change.shape[-1] < SHORTEST_IDLE_ROW:
         return None
-    lengths = squared_norms(model)
+    is_long = (model != 0).sum(-1, keepdims=True) >= SHORTEST_IDLE_ROW
+    lengths = jnp.where(is_long, squared_norms(model), 0)
     rounding = (flat_rule.ROUNDING_ERRORS * float(jnp.finfo(model.dtype).eps)) ** 2
 
     def is_only(decay: jax.Array, rest: jax.Array) -> jax.Array:
