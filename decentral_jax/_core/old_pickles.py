@@ -6,6 +6,7 @@ same name, so the name alone finds the present one.
 
 import sys
 import types
+from typing import Any
 
 # The files of `transforms` that stored pickles name.
 _TRANSFORMS = """
@@ -42,6 +43,18 @@ PACKAGES = (
 )
 
 
+class _DetagStateWithPeak:
+    """Turns the fields that `DetagState` has in the old modules into a present one."""
+
+    def __new__(cls, count: Any, correction: Any, inner: Any, peak: Any, *sizes: Any):
+        return _class_named("DetagState")(count, correction, inner, *sizes)
+
+
+def _old_class(name: str) -> type:
+    """Returns the class that opens the pickles of a name in an old module."""
+    return _DetagStateWithPeak if name == "DetagState" else _class_named(name)
+
+
 def _class_named(name: str) -> type:
     """Returns the present class of a name."""
     for path, module in sys.modules.copy().items():
@@ -56,4 +69,4 @@ def install() -> None:
     for path in OLD_MODULES:
         # Some of these paths are those of packages that exist.
         module = sys.modules.setdefault(path, types.ModuleType(path))
-        module.__getattr__ = _class_named
+        module.__getattr__ = _old_class

@@ -24,7 +24,7 @@ SUMMED_STEPS = {"steps", "inner"}
 FOR_WORKERS = {"count", "smoothed", "own_squares", "smoothed_squares"}
 WORKER_ADAM = {"count", "mu", "nu", "smoothed"}
 PUBLISHED_DETAG = {"count", "total", "previous", "tracker"}
-DETAG = {"count", "correction", "peak"}
+DETAG = {"count", "correction", "recent_sizes"}
 # For the second moments of Adam, Adafactor, Adan, and their relatives, the count of
 # steps that says how far the moment is to be trusted.
 COUNTS_OF_MOMENTS = {"nu": "count", "v_row": "count", "n": "t"}
@@ -56,7 +56,7 @@ class Conversion:
         self._losses: set[str] = set()  # trained arrays without a place, in words
         # A state comes before those in it, which are in their places by then.
         for node in list(self._own_fields):
-            self._check_detag(node)
+            self._into_default_detag(node)
             self._from_adaptive_rule(node)
             self._from_adaptive_streaming(node)
             self._into_for_workers(node)
@@ -96,9 +96,13 @@ class Conversion:
             changed[summed] = _steps_since_exchange(arrays[steps], arrays[summed])
         return [changed.get(keys, x) for keys, x in zip(places, leaves, strict=True)]
 
-    def _check_detag(self, node: Keys) -> None:
-        is_default = self._is(node, DETAG) and not self._is(node, {"tracker"})
-        if is_default and self._was(node, PUBLISHED_DETAG):
+    def _into_default_detag(self, node: Keys) -> None:
+        """Drops the bound of rounding errors, which no longer outlive a refresh."""
+        if self._own_fields[node] - {"inner"} != DETAG:
+            return
+        if self._was(node, {"correction", "peak"}):
+            self._move((*node, "peak"), None)
+        if self._was(node, PUBLISHED_DETAG):
             raise ValueError(
                 "the stored state is that of the paper's Algorithm 2, which is no "
                 "longer the default of dj.detag: pass as_published=True to dj.detag to "

@@ -19,7 +19,7 @@ NEW_FIELDS = {
         "heard recent_sizes",
     ),
     "DetachedState": ("count shared residual detach memory", "batch_weights"),
-    "DetagState": ("count correction inner peak", "recent_sizes"),
+    "DetagState": ("count correction inner", "recent_sizes"),
     "DriftCorrectionState": ("count correction total memory", "recent_sizes"),
     "ExchangeState": ("count start outer covers", "batch_weights"),
     "ForWorkersState": (

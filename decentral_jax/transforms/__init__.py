@@ -62,12 +62,12 @@ from decentral_jax.transforms._gossip._compressed_gossip import (
     compressed_gossip,
     compressed_tracking,
 )
-from decentral_jax.transforms._gossip._detag import DetagState
 from decentral_jax.transforms._gossip._detag_local import LocalDetagState
 from decentral_jax.transforms._gossip._detag_published import (
     AcceleratedTrackingState,
     accelerated_tracking,
 )
+from decentral_jax.transforms._gossip._detag_state import DetagState
 from decentral_jax.transforms._gossip._exact_phases import (
     ExactPhasesState,
     exact_phases,

@@ -49,25 +49,50 @@ def distance_from_optimum(tx, n, seed, steps=3000, size=100):
     return abs(models - np.average(optima, 0, curvatures)).max()
 
 
-@pytest.mark.parametrize("bits", [4, 8])
-def test_each_block_is_rounded_at_its_own_scale(bits):
-    sizes = 10.0 ** np.arange(-30, 31)[:, None]
-    x = np.float32(sizes * np.random.default_rng(0).standard_normal((61, 64)))
+def drawn_blocks():
+    """Normal numbers of all sizes, whose units differ by up to 1e9 within a block."""
+    rng = np.random.default_rng(0)
+    sizes = 10.0 ** np.arange(-24, 37)[:, None]
+    units = 10 ** -(rng.random((61, 64)) * rng.choice([0, 0, 2, 4, 9], (61, 1)))
+    x = np.float32(sizes * units * rng.standard_normal((61, 64)))
     x[:, 5] = x[7] = 0
+    return x
+
+
+@pytest.mark.parametrize("bits", [4, 8])
+def test_each_block_is_rounded_to_the_levels_of_the_reference(bits):
+    x = drawn_blocks()
+    x[:3, 9] = x[3, 9:12] = np.inf, -np.inf, np.nan
     found = round_trip(x, bits)
     expected = reference.rounded(x.ravel().astype(float), [x.size], bits)
-    np.testing.assert_allclose(found.ravel(), expected, rtol=1e-6)
+    np.testing.assert_array_equal(found.ravel(), expected)
     assert not found[x == 0].any()
-    assert (abs(found - x).max(1) <= abs(x).max(1) / (2**bits - 3)).all()
 
 
-def test_what_is_not_finite_arrives_in_its_place():
-    x = np.ones((4, 64), np.float32)
-    x[:3, 9] = np.inf, -np.inf, np.nan
-    found = round_trip(x)
-    np.testing.assert_array_equal(found[:3, 9], x[:3, 9])
-    assert np.isfinite(np.delete(found[:2], 9, 1)).all()
-    np.testing.assert_allclose(found[3], 1, rtol=0.01)
+def test_the_error_of_eight_bits_is_relative_to_each_entry():
+    x = drawn_blocks()
+    is_reached = abs(x) >= 1e-6 * abs(x).max(1, keepdims=True)
+    assert (abs(round_trip(x, 8) - x) <= abs(x) / 12)[is_reached].all()
+
+
+def test_no_error_of_four_bits_exceeds_its_entry():
+    x = drawn_blocks()
+    assert (abs(round_trip(x, 4) - x) <= abs(x)).all()
+    normal = np.random.default_rng(0).standard_normal((100, 64), np.float32)
+    assert np.mean((round_trip(normal, 4) - normal) ** 2) < 0.013
+
+
+@pytest.mark.parametrize("bits", [4, 8])
+def test_what_is_not_finite_arrives_in_its_place_and_stays_there(bits):
+    x = np.ones((5, 64), np.float32)
+    x[:3, 9] = x[3, 9:12] = np.inf, -np.inf, np.nan
+    np.testing.assert_array_equal(round_trip(x, bits), x)
+
+
+@pytest.mark.parametrize("bits", [4, 8])
+def test_the_largest_numbers_stay_finite(bits):
+    x = np.finfo("float32").max * np.float32([[1, -1] * 32])
+    np.testing.assert_allclose(round_trip(x, bits), x, rtol=0.01)
 
 
 @pytest.mark.slow
@@ -130,24 +155,26 @@ def test_local_steps_send_less_and_end_where_they_would(call):
         costs = dj.communication_costs(tx, jnp.zeros(512), axis_sizes={"workers": 8})
         sent.append(costs.bytes_per_step)
     np.testing.assert_allclose(*ends, atol=0.05)
-    assert sent[1] / sent[0] == pytest.approx(4.25 / 32)
+    assert sent[1] / sent[0] == pytest.approx(4.375 / 32)
 
 
 @pytest.mark.parametrize(
-    ("name", "n", "models"), [("all-reduce", 8, 0.25), ("DeTAG", 8, 1.3)]
+    ("name", "wire_dtype", "all_reduces"),
+    [("all-reduce", "int4", 0.14), ("all-reduce", "int8", 0.27), ("DeTAG", None, 1.3)],
 )
-def test_the_models_sent(name, n, models):
+def test_the_bytes_sent(name, wire_dtype, all_reduces):
     params = [jax.ShapeDtypeStruct(x, "float32") for x in [(600, 1000), (1000,), (7,)]]
-    tx = CALLS[name](0.1, n, wire_dtype="int4")
-    costs = dj.communication_costs(tx, params, axis_sizes={"workers": n})
-    assert 0.9 * models < costs.bytes_per_step / (4 * 601_007) < models
+    tx = CALLS[name](0.1, 8, wire_dtype=wire_dtype)
+    costs = dj.communication_costs(tx, params, axis_sizes={"workers": 8})
+    assert 0.9 * all_reduces < costs.bytes_per_step / (7 * 601_007) < all_reduces
 
 
 def test_the_models_of_detag_mix_more_often_where_they_must():
     def period(graph, **options):
         tx = dj.detag(0.1, graph, **options)
         sizes = {"workers": graph.num_workers}
-        return dj.communication_costs(tx, jnp.zeros(3), axis_sizes=sizes).period
+        sent = dj.communication_costs(tx, jnp.zeros(3), 8, axis_sizes=sizes).bytes_sent
+        return 8 / np.sum(sent == sent.max())
 
     assert period(dj.topology.ring(8)) == period(dj.topology.ring(16)) == 4
     assert period(dj.topology.ring(8), rounds=1, wire_dtype="int4") == 1
@@ -208,10 +235,7 @@ def test_weights_count_and_a_weight_of_zero_hides_nan(name):
         return dj.scan(step, tx.init(start), None, length=200)[1].mean(0)
 
     found = jax.jit(jax.vmap(mean_step, axis_name="workers"))(gradients, weights)
-    # In DeTAG, a worker without a gradient passes on no entry below the scale.
-    scale = abs(expected).max() / 7
-    allowed = 0.03 + (name == "DeTAG") * (abs(expected) < 2 * scale) * scale / 4
-    np.testing.assert_array_less(abs(np.mean(found, 0) - expected), allowed)
+    np.testing.assert_allclose(np.mean(found, 0), expected, atol=0.03)
 
 
 @pytest.mark.slow

@@ -28,7 +28,7 @@ SLOW_SETTINGS = (
     "dsgt_atc_one_peer",
     "sgp_one_peer",
     "detag_exact_lazy",
-    "detag_int8",
+    "detag_int4",
     "def_averaged",
     "mll_sgd_two_hubs",
 )

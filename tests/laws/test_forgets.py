@@ -142,6 +142,9 @@ CALLS = {
     "all-reduce, int4": Call(
         lambda x: dj.all_reduce_sgd(x, wire_dtype="int4"), difference=0.5
     ),
+    "all-reduce, int8": Call(
+        lambda x: dj.all_reduce_sgd(x, wire_dtype="int8"), difference=0.5
+    ),
     "detag, float16": tracking(dj.detag, RING, wire_dtype="float16"),
     # The schedule counts phases, so only with one round does it end with the run.
     "detag, as published": tracking(
@@ -169,6 +172,7 @@ RUNS = [
     ("detag", multi_steps),
     ("detag, exact", if_finite),
     ("all-reduce, int4", by_entries),
+    ("all-reduce, int8", multi_steps),
     ("dsgt", own_conditional),
     ("ef21", if_finite),
     ("beer", zero_nonfinite),

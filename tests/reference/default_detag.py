@@ -4,6 +4,8 @@ It follows the docstring of `dj.detag`, and docs/papers/detag.md. The variance o
 tracker is derived here.
 """
 
+import math
+
 import numpy as np
 
 from .basics import gradients, mix, rate, same_start
@@ -87,12 +89,42 @@ def settings(W, rounds=None, eta=None):
     raise ValueError("no number of rounds brings the variance down to 1.5")
 
 
-def detag(grad_fn, x0, W, learning_rate, steps, rounds=None, eta=None, momentum=0.0):
+def refresh(W, rounds):
+    """Returns (interval, M): the calls between refreshes, and the rounds of one.
+
+    M is the first count, from 1, that leaves at most 1e-4 of each mode of disagreement.
+    The modes oscillate, so a larger count may leave more.
+    """
+    eta = momentum_of_gossip(W)
+    w = np.linalg.eigvalsh(W)[:-1]
+    p = previous = np.ones_like(w)
+    for M in range(1, 100_000):
+        p, previous = (1 + eta) * w * p - eta * previous, p
+        if all(abs(p) <= 1e-4):
+            return 128 * math.ceil(M / (12 * rounds)), M
+    raise ValueError("no number of rounds brings the disagreement down to 1e-4")
+
+
+def detag(
+    grad_fn,
+    x0,
+    W,
+    learning_rate,
+    steps,
+    rounds=None,
+    eta=None,
+    momentum=0.0,
+    interval=None,
+):
     """DeTAG with one step per iteration, along the tracker that it has just mixed.
 
     Iteration t, from c = v = 0:
-      y = AG_R(g + c),  c <- y - g,  v <- momentum v + y,  x <- M (x - gamma_t v).
-    M is a lazy W, and the first iteration leaves c at 0.
+      y = AG_R(g + c),  c <- y - g,  v <- momentum v + y,  x <- L (x - gamma_t v).
+    L is a lazy W, and the first iteration leaves c at 0, even if it is a refresh.
+
+    Counted from 1, each call that is a multiple of the interval is a refresh, with
+    y = AG_R(AG_M(g)). AG_M has the paper's momentum for W, whatever `eta` is, and AG_R
+    then starts anew, from z_{-1} = z_0.
 
     Args:
       grad_fn: (t, i, x) -> worker i's stochastic gradient of iteration t at x.
@@ -103,20 +135,26 @@ def detag(grad_fn, x0, W, learning_rate, steps, rounds=None, eta=None, momentum=
       rounds: R, or None for the default.
       eta: momentum of the rounds, or None for the default.
       momentum: heavy-ball coefficient on the tracker.
+      interval: calls between refreshes, or None for that of `refresh`. M is the same.
 
     Returns:
       Parameters before each iteration and after the last, [steps + 1, n, d].
     """
-    P = phase_matrix(W, *settings(W, rounds, eta))
-    M = lazy(W, kappa(W, P))
+    rounds, eta = settings(W, rounds, eta)
+    default_interval, refresh_rounds = refresh(W, rounds)
+    interval = default_interval if interval is None else interval
+    P = phase_matrix(W, rounds, eta)
+    P_refresh = phase_matrix(W, refresh_rounds, momentum_of_gossip(W))
+    L = lazy(W, kappa(W, P))
     X = same_start(x0, len(W))
     C = V = np.zeros_like(X)
     trajectory = [X]
     for t in range(steps):
         G = gradients(grad_fn, t, X)
-        Y = mix(P, G + C)
+        Z = mix(P_refresh, G) if (t + 1) % interval == 0 else G + C
+        Y = mix(P, Z)
         C = Y - G if t > 0 else C
         V = momentum * V + Y
-        X = mix(M, X - rate(learning_rate, t) * V)
+        X = mix(L, X - rate(learning_rate, t) * V)
         trajectory.append(X)
     return np.array(trajectory)

@@ -217,7 +217,17 @@ def _dsgt(topology, order):
     )
 
 
-def _exact_detag(topology, momentum, models_sent, **options):
+def _detag_bytes(topology, rounds, tracker, period):
+    """What a worker on a ring sends in each step, from the bytes of one tracker."""
+    interval, fresh_rounds = default_detag.refresh(topology.matrix, rounds)
+    return tuple(
+        2
+        * (tracker * (rounds + fresh_rounds * (t == interval)) + 40 * (t % period == 0))
+        for t in range(1, interval + 1)
+    )
+
+
+def _exact_detag(topology, momentum, rounds_taken, **options):
     settings = options.get("rounds"), options.get("gossip_momentum")
     return _algorithm(
         dj.detag,
@@ -225,7 +235,7 @@ def _exact_detag(topology, momentum, models_sent, **options):
             g, x, topology.matrix, lr, steps, *settings, momentum or 0.0
         ),
         local=momentum_sgd(momentum),
-        sent=(models_sent * 40,),
+        sent=_detag_bytes(topology, rounds_taken, 40, period=1),
         topology=topology,
         wire_dtype="float64",
         **options,
@@ -236,7 +246,7 @@ LEAF_SIZES = 4, 6
 
 
 def _block_bytes(bits):
-    return 64 * bits // 8 + 2
+    return {4: 32 + 3, 8: 64 + 2}[bits]
 
 
 def _rounded_all_reduce(bits):
@@ -253,14 +263,13 @@ def _rounded_all_reduce(bits):
 
 
 def _rounded_detag(bits, **options):
-    tracker = 2 * 3 * _block_bytes(bits)
     return _algorithm(
         dj.detag,
         lambda g, x, lr, steps: integers.detag(
             g, x, RING.matrix, lr, steps, LEAF_SIZES, bits, period=4, momentum=0.5
         ),
         local=momentum_sgd(0.5),
-        sent=(*[tracker] * 3, tracker + 2 * 40),
+        sent=_detag_bytes(RING, 3, _block_bytes(bits), period=4),
         topology=RING,
         **options,
     )
@@ -873,11 +882,9 @@ ALGORITHMS = {
     "dsgt_schedule": _dsgt(SCHEDULE, CTA),
     "dsgt_atc_one_peer": _dsgt(ONE_PEER, ATC),
     # Each neighbor gets the tracker in each round, here three, and the model once.
-    "detag_exact": _exact_detag(RING, 0.5, 2 * (3 + 1)),
-    "detag_exact_lazy": _exact_detag(RING.lazy(0.25), None, 2 * (8 + 1)),
-    "detag_exact_given": _exact_detag(
-        RING, None, 2 * (2 + 1), rounds=2, gossip_momentum=0.1
-    ),
+    "detag_exact": _exact_detag(RING, 0.5, 3),
+    "detag_exact_lazy": _exact_detag(RING.lazy(0.25), None, 8),
+    "detag_exact_given": _exact_detag(RING, None, 2, rounds=2, gossip_momentum=0.1),
     "detag": _published_detag(RING, 4, None),
     "detagm": _published_detag(RING, 3, 0.9),
     "detagm_phase_end": _published_detag(RING, 3, 0.9, when="phase_end"),
@@ -1022,8 +1029,8 @@ ALGORITHMS = {
     "qg_dsgdm_schedule": _qg(SCHEDULE, 0.6, 0.3, nesterov=True),
     "all_reduce_int4": _rounded_all_reduce(4),
     "all_reduce_int8": _rounded_all_reduce(8),
-    "detag_default": _rounded_detag(4),
-    "detag_int8": _rounded_detag(8, wire_dtype="int8"),
+    "detag_default": _rounded_detag(8),
+    "detag_int4": _rounded_detag(4, wire_dtype="int4"),
 }
 
 VARIANTS = (
@@ -1054,7 +1061,7 @@ VARIANTS = (
     "detag_exact_lazy",
     "detag_exact_given",
     "all_reduce_int8",
-    "detag_int8",
+    "detag_int4",
 )
 
 
@@ -1085,7 +1092,7 @@ _mark(
     *("choco_sgd_top_one", "choco_sgd_quantize", "choco_sgd_cta", "beer", "beer_top_k"),
     *("local_sgd", "fed_prox", "diloco_streaming", "noloco", "noloco_streaming"),
     *("detag_exact", "detag_exact_lazy", "detag_exact_given"),
-    *("detag_default", "detag_int8", "detag_local_steps"),
+    *("detag_default", "detag_int4", "detag_local_steps"),
     *("worker_adamw", "for_workers"),
     *("all_reduce_sgd", "all_reduce_int4", "all_reduce_int8", "sgd_ia"),
     takes_active=True,
@@ -1095,7 +1102,7 @@ _mark(
     *(name for name, x in ALGORITHMS.items() if "compressor" in x.arguments),
     *(name for name, x in ALGORITHMS.items() if x.build is dj.send_less),
     *(name for name, x in ALGORITHMS.items() if x.arguments.get("fragments", 1) > 1),
-    *("all_reduce_int4", "all_reduce_int8", "detag_default", "detag_int8"),
+    *("all_reduce_int4", "all_reduce_int8", "detag_default", "detag_int4"),
     *("demo", "powersgd", "stream_changes"),
     sees_arrays=True,
 )

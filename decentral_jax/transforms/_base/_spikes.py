@@ -1,12 +1,12 @@
 """Keeps spikes, NaN, and infinity out of running sums of gradients.
 
 Some algorithms add a gradient to such a sum before their optimizer can clip or skip it.
-NaN would stay there forever, and so would the rounding errors of a spike. So such a
-gradient goes around the sum, straight to the optimizer, which treats it as it would
-after an all-reduce. Nobody has to know whether the optimizer has a guard, and the mean
-of what the workers' optimizers get is still the mean gradient.
+NaN would stay there forever, and so would the rounding errors of a spike. So a spike,
+and each entry that is not finite, goes around the sum, straight to the optimizer, which
+treats it as it would after an all-reduce. Nobody has to know whether the optimizer has
+a guard, and the mean of what the workers' optimizers get is still the mean gradient.
 
-The *size* of a gradient is the largest magnitude of its entries.
+The *size* of a gradient is the largest magnitude of its finite entries.
 """
 
 import functools
@@ -39,7 +39,7 @@ def no_sizes() -> jax.Array:
 def screened(
     gradients: PyTree, recent_sizes: Any, axis: WorkerAxis
 ) -> tuple[jax.Array, jax.Array]:
-    """Returns whether a gradient may enter a running sum, and the next recent sizes."""
+    """Returns whether a gradient is no spike, and the next recent sizes."""
     recent_sizes = lax.stop_gradient(jnp.asarray(recent_sizes))
     size = size_of(gradients, jnp.zeros_like(recent_sizes[0]), axis)
     is_known = recent_sizes > 0
@@ -47,37 +47,37 @@ def screened(
     dwarfed = (is_known & (size > SPIKE_RATIO * recent_sizes)).sum(dtype=jnp.int32)
     is_spike = jnp.where(known > 0, 4 * dwarfed > 3 * (known - 1), size > LARGEST_FIRST)
     # Zeros, as of a batch of padding, say nothing about the usual size.
-    is_recorded = jnp.isfinite(size) & (size > 0)
     recorded = jnp.concatenate([size[None], recent_sizes[:-1]])
-    is_ordinary = computed_once(jnp.isfinite(size) & ~is_spike)
-    return is_ordinary, jnp.where(is_recorded, recorded, recent_sizes)
+    return computed_once(~is_spike), jnp.where(size > 0, recorded, recent_sizes)
 
 
 def admitted(is_ordinary: jax.Array, tree: PyTree) -> PyTree:
-    """Returns what enters a running sum: the tree, or zeros."""
-    return jax.tree.map(lambda x: jnp.where(is_ordinary, x, jnp.zeros_like(x)), tree)
-
-
-def plus_withheld(is_ordinary: jax.Array, signal: PyTree, gradients: PyTree) -> PyTree:
-    """Adds a gradient that was not admitted to what the optimizer gets."""
+    """Returns what enters a running sum: the finite entries of the tree, or zeros."""
     return jax.tree.map(
-        lambda y, g: jnp.where(is_ordinary, y, y + wide(g)), signal, gradients
+        lambda x: jnp.where(is_ordinary & jnp.isfinite(x), x, jnp.zeros_like(x)), tree
     )
 
 
-def size_of(tree: PyTree, least: Any, axis: WorkerAxis) -> jax.Array:
-    """Returns the size of a worker's tree in float32, or `least` if that is larger.
+def plus_withheld(is_ordinary: jax.Array, signal: PyTree, gradients: PyTree) -> PyTree:
+    """Adds what was not admitted of a gradient to what the optimizer gets."""
 
-    NaN counts as infinity, because a maximum over devices may ignore it.
-    """
+    def add(y: jax.Array, g: jax.Array) -> jax.Array:
+        return jnp.where(is_ordinary & jnp.isfinite(g), y, y + wide(g))
+
+    return jax.tree.map(add, signal, gradients)
+
+
+def size_of(tree: PyTree, least: Any, axis: WorkerAxis) -> jax.Array:
+    """Returns the size of a worker's tree in float32, or `least` if that is larger."""
     leaves = jax.tree.leaves(lax.stop_gradient(tree))
     # Leaves of one shape share a kernel, unless they may be split in different ways.
     groups: dict[Any, list[jax.Array]] = {}
     for i, y in enumerate(leaves):
         sizes = jnp.abs(y).astype(jnp.float32)
+        sizes = jnp.where(jnp.isfinite(sizes), sizes, 0)
         groups.setdefault(i if are_split() else y.shape, []).append(sizes)
     joined = (functools.reduce(jnp.maximum, x) for x in groups.values())
-    largest = [jnp.where(jnp.isnan(x), jnp.inf, x).max(initial=0) for x in joined]
+    largest = [x.max(initial=0) for x in joined]
     size = functools.reduce(jnp.maximum, largest, lax.stop_gradient(least))
     # Devices that share a leaf must treat it alike, and so need one size.
     others = varying_axes(size) - varying_axes(least) - set(axis.mesh)

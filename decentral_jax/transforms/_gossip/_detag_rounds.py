@@ -61,6 +61,12 @@ LOWEST_EIGENVALUE_OF_INTEGERS = -0.34  # just below that of a ring
 # whose curvature exceeds the mean.
 TRIED_SHARES = np.linspace(1.15, 0.05, 12)
 TRIED_MOMENTA = 0.9, 0.5, 0
+# A refresh mixes the gradients until this part of their differences is left.
+LEFT_BY_REFRESH = 1e-4
+# Steps from one refresh to the next. It is a multiple of `PERIOD`.
+SHORTEST_INTERVAL = 128
+# If a refresh has more than so many times the usual rounds, the interval is longer.
+DEAREST_REFRESH = 12
 
 
 class Mixing(NamedTuple):
@@ -109,6 +115,18 @@ def stable_mixing(
         if rounds is not None and period > 1:
             return stable_mixing(topology, rounds, gossip_momentum)
     raise AssertionError("the factors do not end")
+
+
+def refresh_of(topology: Topology, rounds: int) -> tuple[int, int]:
+    """Returns the steps between two refreshes, and their rounds.
+
+    These rounds have the paper's momentum, which is the fastest in the long run.
+    """
+    factors = _factors(modes_of(topology).eigenvalues, np.array([momentum(topology)]))
+    left = (abs(x).max(initial=0) for x in factors)
+    fresh_rounds = next(i for i, x in enumerate(left, 1) if x <= LEFT_BY_REFRESH)
+    intervals = math.ceil(fresh_rounds / (DEAREST_REFRESH * rounds))
+    return intervals * SHORTEST_INTERVAL, fresh_rounds
 
 
 def lazy_for_integers(topology: Topology) -> Topology:

@@ -16,8 +16,6 @@ import jax
 import jax.numpy as jnp
 
 from decentral_jax._collectives.axis import WorkerAxis
-from decentral_jax._collectives.integers import scales_of
-from decentral_jax._core.checks import integer_bits
 from decentral_jax._core.numbers import PyTree, sent_dtypes, wide
 from decentral_jax.transforms._base._spikes import size_of
 
@@ -51,22 +49,15 @@ def are_leftovers(
     """Returns the entries in which a tracker may hold nothing but rounding errors.
 
     `before` and `after` are the tracker around an exchange, which sends it in the
-    dtypes of `like`, or in `wire_dtype`. For integers, its arrays are `in_blocks`.
+    dtypes of `like`, or in `wire_dtype`.
     """
-    bits = integer_bits(wire_dtype)
-    if wire_dtype is not None and not bits:
+    if wire_dtype is not None:
         like = sent_dtypes(like, wire_dtype)
 
     def is_leftover(gradient: jax.Array, old: jax.Array, new: jax.Array, sent: Any):
         precision = float(jnp.finfo(new.dtype).eps)
         size = jnp.abs(new)
         reach = LARGEST_LEFTOVER * precision * jnp.asarray(peak, size.dtype)
-        if bits:
-            scale = scales_of(jnp.maximum(jnp.abs(old), size), bits)[:, None]
-            rests = (jnp.abs(new - old) < scale) & (size < reach)
-            # Messages never carry away what is below their scale. They are too coarse
-            # to tell a resting tracker from a converging one, so any gradient keeps it.
-            return (gradient == 0) & (rests | (size < scale))
         # Trackers may swing for good between two neighboring values of the messages.
         swing = 2 * float(jnp.finfo(jnp.result_type(sent)).eps)
         rests = jnp.abs(new - old) < max(RESTING_CHANGE * precision, swing) * size

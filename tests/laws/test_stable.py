@@ -1,9 +1,9 @@
-"""Stable: if the all-reduce converges on a noisy quadratic, so does `dj.detag`.
+"""Stable: where the all-reduce converges, so do `dj.detag` and its rounded forms.
 
-A case is a graph, an optimizer, and a loss. The workers have different optima, and the
-curvatures differ by up to a factor of 100 between the entries of the model. The
-learning rate is a share of the all-reduce's largest stable one, which for SGD with the
-momentum β is 2 (1 + β) divided by the largest mean curvature.
+A case is a graph, an optimizer, and a noisy quadratic loss. The workers have different
+optima, and the curvatures differ by up to a factor of 100 between the entries of the
+model. The learning rate is a share of the all-reduce's largest stable one, which for
+SGD with the momentum β is 2 (1 + β) divided by the largest mean curvature.
 """
 
 import functools
@@ -117,14 +117,15 @@ if LARGE_RUN:
     RUNS += [(one_round_for_workers, name) for name in [*GRAPHS][::6]]
 
 
-def drawn_losses(rng, n, promises):
+def drawn_losses(rng, n, promises, entries=ENTRIES):
     """Returns curvatures, gradients at the optimum 0, and the noise of each step."""
     shares, spreads = np.array(promises).T[..., None]
-    shape = n, len(promises), ENTRIES
+    shape = n, len(promises), entries
     curvatures = spreads ** rng.random(shape)
     # SGD with a share of the rate is SGD on this share of the loss.
     curvatures *= shares / curvatures.mean(0)
-    curvatures[..., 2:] *= 100 ** -rng.random((len(promises), ENTRIES - 2))
+    half = entries // 2
+    curvatures[..., half:] *= 100 ** -rng.random((len(promises), half))
     slopes = curvatures * rng.standard_normal(shape)
     noises = NOISE * rng.standard_normal((n, STEPS, *shape[1:]), np.float32)
     return np.float32(curvatures), np.float32(slopes - slopes.mean(0)), noises
@@ -173,3 +174,21 @@ def test_detag_converges_where_the_all_reduce_does(call, graph):
             agree = distance(path, -1) < np.maximum(0.05, distance(path, -2))
         failures += [(name, promises[i]) for i in np.flatnonzero(~(arrives & agree))]
     assert not failures, f"{len(failures)} cases fail: {failures}"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("standard_promotion", "optimized")
+@pytest.mark.parametrize("n", [2, 3, 8, 16] if LARGE_RUN else [8])
+@pytest.mark.parametrize(("wire_dtype", "share"), [("int4", 0.5), ("int8", 0.8)])
+def test_a_rounded_all_reduce_converges_where_the_exact_one_does(wire_dtype, share, n):
+    """Each loss fills a block. The workers' data are equal, or nearly so.
+
+    The errors are relative to the workers' gradients, so with different data, they do
+    not vanish at the optimum.
+    """
+    promises = [Promise(share, 1), Promise(share, 3)] * (7 if LARGE_RUN else 1)
+    curvatures, slopes, noises = drawn_losses(np.random.default_rng(n), n, promises, 64)
+    optimizer = optax.partition(OPTIMIZERS, {name: name for name in OPTIMIZERS})
+    tx = dj.all_reduce_sgd(optimizer, wire_dtype=wire_dtype)
+    for name, path in paths(tx, (curvatures, NOISE * slopes, noises)).items():
+        assert (distance(path, -1) < 0.05).all(), name
