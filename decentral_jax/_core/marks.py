@@ -21,6 +21,12 @@ def equal_on_all_workers(x: jax.Array, virtual: tuple[str, ...] = ()) -> jax.Arr
 
 
 @jax.jit
+def weight_if_active(active: jax.Array, weight: jax.Array) -> jax.Array:
+    """Returns 0 for a missing worker, and marks an algorithm that treats it so."""
+    return lax.select(active, weight, lax.full_like(weight, 0))
+
+
+@jax.jit
 def value_equal_on_all_workers(x: jax.Array) -> jax.Array:
     """Marks, in the same way, a loss that an optimizer reads."""
     return barrier(x)

@@ -230,6 +230,15 @@ def communicates(eqn: Any) -> bool:
     return bool(axes_of(eqn)) or any(map(communicates, inner))
 
 
+def calls(program: Any, function: Any) -> bool:
+    """Returns whether a program calls a jitted function, at any depth."""
+    return any(
+        eqn.params.get("name") == function.__name__
+        or any(calls(inner, function) for inner in inner_programs(eqn))
+        for eqn in program.eqns
+    )
+
+
 def outer_axes(program: Any) -> frozenset[str]:
     """Returns the axes around a program along which it sends, or reads its index."""
     found = frozenset[str]()

@@ -11,7 +11,9 @@ from jax import lax
 
 import decentral_jax as dj
 from tests.support.layouts import LAYOUTS, batched, named, nested_vmap
+from tests.support.pages import marked
 from tests.support.registry import ALGORITHMS
+from tests.support.tiers import slow_except
 
 K, STEPS, RATE = 3, 4, 0.1
 RNG = np.random.default_rng(0)
@@ -310,3 +312,87 @@ def test_a_weight_per_example_is_refused():
     params = jnp.zeros(3)
     with pytest.raises(ValueError, match="weight must be one number"):
         tx.update(params, tx.init(params), params, weight=jnp.ones(4))
+
+
+def first_step(tx, gradients, **keywords):
+    """Returns each worker's update after all micro-steps, `[workers, 5]`."""
+
+    def run(gradients, keywords):
+        def step(state, inputs):
+            updates, state = tx.update(inputs[0], state, jnp.zeros(5), **inputs[1])
+            return state, updates
+
+        return lax.scan(step, tx.init(jnp.zeros(5)), (gradients, keywords))[1][-1]
+
+    return jax.jit(jax.vmap(run, axis_name="workers"))(gradients, keywords)
+
+
+def drawn_absences():
+    """Returns the gradients, weights, and flags of eight workers in six micro-steps."""
+    rng = np.random.default_rng(1)
+    active = rng.random((8, 6)) < 0.6
+    active[0] = False
+    weights = rng.uniform(1, 3, (8, 6)).astype("float32")
+    return rng.normal(size=(8, 6, 5)).astype("float32"), weights, active
+
+
+MEANS = {
+    "all-reduce": dj.accumulate(dj.all_reduce_sgd(1.0), 6),
+    "int8": dj.accumulate(dj.all_reduce_sgd(1.0, wire_dtype="int8"), 6),
+    "chain": dj.accumulate(optax.chain(dj.average_gradients(), optax.sgd(1.0)), 6),
+    "nested": dj.accumulate(dj.accumulate(dj.all_reduce_sgd(1.0), 2), 3),
+}
+
+
+@pytest.mark.parametrize(
+    "keyword", slow_except([None, "worker_weight", "weight"], None)
+)
+@pytest.mark.parametrize("name", slow_except(MEANS, "all-reduce"))
+def test_an_all_reduce_gets_the_mean_of_the_active_gradients(name, keyword):
+    gradients, weights, active = drawn_absences()
+    given = np.where(active[..., None], gradients, np.float32("nan"))
+    keywords = {keyword: weights} if keyword else {}
+    found = first_step(MEANS[name], given, active=active, **keywords)
+    shares = active * (weights if keyword else 1.0)
+    if keyword == "weight":  # which weighs only within a worker
+        shares /= np.maximum(shares.sum(1, keepdims=True), 1)
+    expected = -np.tensordot(shares, gradients, 2) / shares.sum()
+    np.testing.assert_allclose(found - expected, 0, atol=0.03 * (name == "int8") + 1e-6)
+
+
+OWN_STEPS = {
+    "gossip": dj.d_psgd(1.0, dj.topology.ring(8), order="adapt_then_combine"),
+    "local steps": dj.local_sgd(1.0, period=2),
+    "no algorithm": optax.sgd(1.0),
+}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("name", OWN_STEPS)
+def test_an_inactive_worker_that_takes_its_own_step_keeps_its_gradients(name):
+    gradients, _, active = drawn_absences()
+    tx = optax.with_extra_args_support(OWN_STEPS[name])
+    found = first_step(dj.accumulate(tx, 6), gradients, active=active)
+    mean = gradients.mean(1, keepdims=True)
+    expected = first_step(tx, mean, active=active[:, -1:])
+    np.testing.assert_allclose(found, expected, atol=1e-6)
+
+
+@pytest.mark.medium
+def test_the_manual_finds_the_fields_of_multi_steps(standard_promotion):
+    assert "`total / max(micro_step, 1)`" in marked("fields-of-multi-steps")
+    adam, x = optax.adam(0.1), jnp.zeros(5)
+    theirs, ours = optax.MultiSteps(adam, K), dj.accumulate(adam, K)
+    expected, state = theirs.init(x), ours.init(x)
+    updates = jax.jit(theirs.update), jax.jit(ours.update)
+    for calls, gradient in enumerate(drawn_absences()[0][:, 0], start=1):
+        _, expected = updates[0](gradient, expected, x)
+        _, state = updates[1](gradient, state, x)
+        assert state.micro_step == expected.mini_step
+        assert (state.micro_step == 0) == theirs.has_updated(expected)
+        assert calls // K == expected.gradient_step
+        mean = state.total / max(int(state.micro_step), 1)
+        close = functools.partial(np.testing.assert_allclose, atol=1e-6)
+        jax.tree.map(
+            close, (mean, state.inner), (expected.acc_grads, expected.inner_opt_state)
+        )

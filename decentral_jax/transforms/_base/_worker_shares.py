@@ -5,6 +5,7 @@ import jax.numpy as jnp
 
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
 from decentral_jax._core.checks import check_active, check_weight
+from decentral_jax._core.marks import weight_if_active
 from decentral_jax._core.numbers import PyTree, weighted, widest
 
 
@@ -41,5 +42,5 @@ def weighted_gradients(
         "worker_weight", 1.0 if worker_weight is None else worker_weight
     )
     if active is not None:
-        weight = jnp.where(check_active(active), weight, 0)
+        weight = weight_if_active(check_active(active), weight)
     return times_share(gradients, weight, axis_name, if_all_zero=0)[0]

@@ -16,6 +16,7 @@ import optax
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
 from decentral_jax._collectives.explicit import for_any_axes
 from decentral_jax._core.checks import (
+    check_active,
     check_axis_name,
     check_flag,
     check_int,
@@ -23,7 +24,9 @@ from decentral_jax._core.checks import (
     check_trees,
     check_weight,
 )
+from decentral_jax._core.marks import weight_if_active
 from decentral_jax._core.numbers import wide_zeros, with_dtypes_of
+from decentral_jax._jaxpr_analysis.jaxprs import calls
 from decentral_jax.transforms._base._checked import states_in
 from decentral_jax.transforms._ordering._ordering import OrderingState
 from decentral_jax.transforms._wrappers._storm import StormState
@@ -108,7 +111,7 @@ def accumulate(
        & K \text{ divides } t + 1 \\ 0 & \text{else} \end{cases}
 
     Micro-steps that do not run the optimizer send nothing, and ignore keyword arguments
-    such as `active`. Gradients are summed in at least float32.
+    such as `value`. Gradients are summed in at least float32.
 
     Put `dj.accumulate` around the whole algorithm, as in
     `dj.accumulate(dj.d_psgd(...), 4)`; the reverse would communicate in every
@@ -121,6 +124,8 @@ def accumulate(
     - `worker_weight` is :math:`w_t`, too, and the sum of these weights also becomes the
       algorithm's `worker_weight`. An algorithm that cannot weigh workers, such as
       `dj.d_psgd`, refuses it. Pass only one of the two.
+    - `active=False` is the weight 0 in an all-reduce, which so takes the mean of all
+      active gradients. Other algorithms read `active` in the step that runs them.
     - `flush=True`, on all workers, takes the step at once with the gradients collected
       so far, for example at the end of an epoch.
 
@@ -155,6 +160,17 @@ def accumulate(
     def update_fn(updates, state, params=None, *, flush=False, **extra_args):
         check_trees("updates", updates, state.total)
         weight = _weight_of(extra_args)
+        nested = bool(states_in(state.inner, AccumulationState))
+
+        def run(gradients, inner_state, extra_args):
+            update = functools.partial(inner.update, gradients, inner_state, params)
+            return _offering_weights(update, extra_args, nested=nested)
+
+        is_weight = _is_active_a_weight(
+            functools.partial(run, updates, state.inner), extra_args
+        )
+        if is_weight:
+            weight = weight_if_active(check_active(extra_args["active"]), weight)
         # The mean over no tokens may be NaN.
         total = jax.tree.map(
             lambda s, g: jnp.where(
@@ -169,9 +185,10 @@ def accumulate(
         weights = _weights(jnp.asarray(state.excess, jnp.float32), terms - 1) + weight
         if extra_args.get("weight") is not None:
             extra_args[SUMMED_WEIGHT] = weights
-        elif extra_args.get("worker_weight") is not None:
+        elif is_weight or extra_args.get("worker_weight") is not None:
             extra_args["worker_weight"] = weights
-        nested = bool(states_in(state.inner, AccumulationState))
+        if is_weight:
+            extra_args["active"] = weights > 0
 
         def step(total, inner_state):
             # If all weights are 0, the sum is 0, too.
@@ -181,8 +198,7 @@ def accumulate(
                 total,
                 updates,
             )
-            update = functools.partial(inner.update, mean, inner_state, params)
-            new, after = _offering_weights(update, extra_args, nested=nested)
+            new, after = run(mean, inner_state, extra_args)
             after = with_dtypes_of(after, inner_state)
             return new, optax.tree.zeros_like(total), after
 
@@ -220,6 +236,21 @@ def _weight_of(extra_args: Mapping[str, Any]) -> jax.Array:
     # Inside another `accumulate`, a gradient is the mean of several.
     name = names[0]
     return check_weight(name, extra_args.get(SUMMED_WEIGHT, extra_args[name]))
+
+
+def _is_active_a_weight(run: Callable[..., Any], extra_args: Mapping[str, Any]) -> bool:
+    """Returns whether the algorithm gives an inactive worker's gradient the weight 0.
+
+    In gossip and in local steps, such a worker still takes its own step.
+    """
+    if extra_args.get("active") is None:
+        return False
+    weights = {} if extra_args.get("weight") is not None else {"worker_weight": 1.0}
+    try:
+        program = jax.make_jaxpr(lambda: run({**extra_args, **weights}))()
+    except ValueError:  # It takes no weights. The step itself raises any other error.
+        return False
+    return calls(program, weight_if_active)
 
 
 def _offering_weights(
