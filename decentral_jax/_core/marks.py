@@ -30,3 +30,9 @@ def weight_if_active(active: jax.Array, weight: jax.Array) -> jax.Array:
 def value_equal_on_all_workers(x: jax.Array) -> jax.Array:
     """Marks, in the same way, a loss that an optimizer reads."""
     return barrier(x)
+
+
+@jax.jit
+def value_beside_updates(value: jax.Array, updates: list[jax.Array]) -> None:
+    """Marks a loss that later parts of a chain get together with these updates."""
+    del value, updates

@@ -95,6 +95,10 @@ class Interpreter(Generic[Value]):
         """Returns whether to interpret an equation; `needed`: what matters uses it."""
         return True
 
+    def changed(self, eqn: JaxprEqn) -> list[int]:
+        """Returns the positions of the operands whose values a rule may replace."""
+        return references(eqn.invars)
+
     def operation(self, eqn: JaxprEqn) -> Rule:
         """Returns the rule of an equation that calls no other program."""
         return lambda values, _: [self.depends(values)] * len(eqn.outvars)
@@ -133,9 +137,7 @@ class Interpreter(Generic[Value]):
             if self.matters(eqn, any(atom in numbers for atom in eqn.outvars)):
                 outputs = [number(atom) for atom in eqn.outvars]
                 operands = [number(atom) for atom in eqn.invars]
-                steps.append(
-                    (self.rule(eqn), operands, outputs, references(eqn.invars))
-                )
+                steps.append((self.rule(eqn), operands, outputs, self.changed(eqn)))
         mutable = references(jaxpr.invars)
         self._plans[jaxpr] = _Plan(steps[::-1], values, results, mutable)
         return self._plans[jaxpr]

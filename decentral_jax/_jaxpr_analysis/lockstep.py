@@ -20,7 +20,11 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import JaxprEqn
 
-from decentral_jax._core.marks import equal_on_all_workers, value_equal_on_all_workers
+from decentral_jax._core.marks import (
+    equal_on_all_workers,
+    value_beside_updates,
+    value_equal_on_all_workers,
+)
 from decentral_jax._jaxpr_analysis.interpreter import Events, Interpreter, Rule, Sources
 from decentral_jax._jaxpr_analysis.jaxprs import (
     GATHER_MARKER,
@@ -34,6 +38,7 @@ from decentral_jax._jaxpr_analysis.jaxprs import (
 # Names of the jitted functions that mark a value that must be equal on all workers.
 MARKER = getattr(equal_on_all_workers, "__name__")  # noqa: B009
 VALUE_MARKER = getattr(value_equal_on_all_workers, "__name__")  # noqa: B009
+CHAIN_MARKER = getattr(value_beside_updates, "__name__")  # noqa: B009
 
 # Name of a jitted function of `_collectives.equal_leaves`; it acts as one all-reduce.
 MEAN_MARKER = "mean_unless_equal"
@@ -44,6 +49,11 @@ REMEDY = (
     "dj.average(is_finite.astype(jnp.float32)) == 1. To leave out only one worker's "
     "gradient, place dj.zero_nonfinite_updates() first in the chain, and wrap the "
     "inner optimizer, which does not communicate, in optax.apply_if_finite or similar."
+)
+OWN_VALUE = (
+    "value must be equal on all workers, because the optimizer reads it and their "
+    "models would diverge, but it depends on this worker's own data: pass "
+    "value=dj.average(loss) to update."
 )
 
 
@@ -65,6 +75,10 @@ class _Origin(NamedTuple):
     varies: frozenset[str] = frozenset()  # worker axes along which it may differ
     counters: frozenset[int] = frozenset()  # counters that the value depends on
     is_later: frozenset[int] = frozenset()  # counters whose later value it may be
+    # Whether it comes from updates that are equal on all workers, as an array; and from
+    # a worker's own loss that the rest of their chain gets, too.
+    of_mean: bool = False
+    of_loss: bool = False
 
 
 # The origin of constants and of reductions over all workers.
@@ -77,11 +91,21 @@ def _join(origins: Iterable[_Origin], counting: bool = True) -> _Origin:
     `counting` says whether it may be a later value of a counter.
     """
     varies, counters, later = frozenset[str](), frozenset[int](), frozenset[int]()
+    of_mean = of_loss = False
     for origin in origins:
         varies |= origin.varies
         counters |= origin.counters
         later |= origin.is_later
-    return _Origin(varies, counters, later if counting else frozenset())
+        of_mean |= origin.of_mean
+        of_loss |= origin.of_loss
+    later = later if counting else frozenset()
+    return _Origin(varies, counters, later, of_mean, of_loss)
+
+
+def _check_not_scaled_by_loss(factors: Sequence[_Origin]) -> None:
+    """Checks that a worker's own loss does not scale the mean of all gradients."""
+    if {(True, False), (False, True)} <= {(x.of_mean, x.of_loss) for x in factors}:
+        raise ValueError(OWN_VALUE)
 
 
 def check_lockstep(
@@ -90,7 +114,7 @@ def check_lockstep(
     """Checks that no worker's own data decides which collectives it runs.
 
     Raises a `ValueError` also if the `value` (loss) that an optimizer reads depends on
-    it where the models must stay equal.
+    it where the models must stay equal: inside an all-reduce, or later in its chain.
 
     The check assumes that shared arguments, and single integers and booleans such as
     step counters, are equal on all workers. All other arguments, PRNG keys, and
@@ -108,7 +132,7 @@ def check_lockstep(
     interpreter, data = _Origins(axes), _Origin(axes)
     jaxpr, _ = opened(program)
     origins = [
-        _Origin(frozenset(), *[frozenset([i])] * 2)
+        _Origin(counters=frozenset([i]), is_later=frozenset([i]))
         if _is_counter(var.aval)
         else (data if i < num_own else COMMON)
         for i, var in enumerate(jaxpr.invars)
@@ -160,6 +184,10 @@ class _Origins(Interpreter[_Origin]):
     def chosen(self, condition: _Origin, values: Sequence[_Origin]) -> _Origin:
         return _join([condition._replace(is_later=frozenset()), *values])
 
+    def changed(self, eqn: JaxprEqn) -> list[int]:
+        is_marker = eqn.params.get("name") == CHAIN_MARKER
+        return [*range(len(eqn.invars))] if is_marker else super().changed(eqn)
+
     def operation(self, eqn: JaxprEqn) -> Rule:
         name, count = eqn.primitive.name, len(eqn.outvars)
         if name == "select_n":
@@ -173,10 +201,16 @@ class _Origins(Interpreter[_Origin]):
         if not reduces or eqn.params.get("axis_index_groups"):
             common = frozenset()
         counting = name in COUNTING or name in KINDS
+        are_scalars = not any(getattr(x.aval, "shape", ()) for x in eqn.outvars)
 
         def follow(values, events):
             events += axes
-            return [self._equal_along(common, _join(values, counting))] * count
+            if name in ("mul", "div"):
+                _check_not_scaled_by_loss(values)
+            origin = self._equal_along(common, _join(values, counting))
+            if origin.of_mean and are_scalars:
+                origin = origin._replace(of_mean=False)
+            return [origin] * count
 
         return follow
 
@@ -205,11 +239,10 @@ class _Origins(Interpreter[_Origin]):
                 )
             self._decide(values[0], "a step counter")
         if eqn.params.get("name") == VALUE_MARKER and values[0].varies:
-            raise ValueError(
-                "value must be equal on all workers, because the optimizer reads it "
-                "and their models would diverge, but it depends on this worker's own "
-                "data: pass value=dj.average(loss) to update."
-            )
+            raise ValueError(OWN_VALUE)
+        if eqn.params.get("name") == CHAIN_MARKER and values[0].varies:
+            values[0] = values[0]._replace(of_loss=True)
+            values[1:] = [x._replace(of_mean=not x.varies) for x in values[1:]]
         return super().call(eqn, programs, values, events)
 
     def combine(self, eqn: JaxprEqn, condition: Any, parts: list[Events]) -> Events:

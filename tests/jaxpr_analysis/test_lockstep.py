@@ -8,6 +8,7 @@ import pytest
 from jax import lax
 
 import decentral_jax as dj
+from tests.support.tiers import slow_except
 
 N = 8
 RING = dj.topology.ring(N)
@@ -177,6 +178,61 @@ def test_a_loss_that_would_separate_equal_models(standard_promotion):
 
     with pytest.raises(ValueError, match="value must be equal on all workers"):
         workers_on(1).spmd(step).lower(jnp.ones((N, 3)))
+
+
+PLATEAU = optax.contrib.reduce_on_plateau()
+READERS = {
+    "plateau": optax.chain(optax.adam(0.1), PLATEAU),
+    "polyak": optax.polyak_sgd(),
+    "momo": optax.contrib.momo(),
+}
+MEANS = {
+    "exact": dj.average_gradients(),
+    "int4": dj.average_gradients(wire_dtype="int4"),
+    "algorithm": dj.all_reduce_sgd(optax.adam(0.1)),
+}
+
+
+def trace_with_loss(tx, value_of, num_devices=1):
+    """Traces steps in a loop, which also report on the loss and the updates."""
+
+    def step(carry, target):
+        x, state = carry
+        loss = jnp.sum((x - target) ** 2)
+        updates, state = tx.update(x - target, state, x, value=value_of(loss))
+        report = jnp.stack([loss, loss * jnp.linalg.norm(updates)])
+        return (x + updates, state), report
+
+    def train(targets):
+        return dj.scan(step, (targets[0], tx.init(targets[0])), targets)
+
+    jax.eval_shape(workers_on(num_devices).spmd(train), jnp.ones((N, 2, 3)))
+
+
+@pytest.mark.parametrize("num_devices", slow_except([1, 8], 1))
+@pytest.mark.parametrize("reader", slow_except(READERS, "plateau"))
+@pytest.mark.parametrize("mean", slow_except(MEANS, "exact"))
+def test_so_would_one_that_is_read_later_in_a_chain(
+    mean, reader, num_devices, standard_promotion
+):
+    tx = optax.chain(MEANS[mean], READERS[reader])
+    with pytest.raises(ValueError, match=r"pass value=dj\.average\(loss\)"):
+        trace_with_loss(tx, lambda loss: loss, num_devices)
+    trace_with_loss(tx, dj.average, num_devices)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    "tx",
+    [
+        *MEANS.values(),
+        dj.d_psgd(READERS["plateau"], RING),
+        dj.local_sgd(READERS["plateau"], period=1, wire_dtype="int4"),
+        optax.chain(READERS["plateau"], dj.average_gradients()),
+    ],
+)
+def test_a_loss_that_separates_no_models_is_allowed(tx, standard_promotion):
+    trace_with_loss(tx, lambda loss: loss)
 
 
 def test_tokens_are_data_too():
