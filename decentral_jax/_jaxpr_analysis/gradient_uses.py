@@ -30,6 +30,8 @@ class GradientUses(NamedTuple):
     is_linear: bool
     # Whether any step grows with the gradient, at least up to a bound of clipping.
     is_proportional: bool
+    # Whether the step comes from the gradient, but does not grow with it.
+    are_normalized: list[bool]
     # Whether the step is the sign of a momentum, as with Lion.
     are_signs: list[bool]
     # Whether the sizes of the first gradients last, as in the maximum of AMSGrad.
@@ -135,11 +137,16 @@ def gradient_uses(program: Any, num_leaves: int, copies: list[int]) -> GradientU
     are_lasting = [_Mark.MAXIMUM in x or x & ANY_ROOT == _Mark.OLD_ROOT for x in steps]
     moments = [i for i, x in enumerate(results) if x.kind == _Kind.MOMENT]
     in_moments = [sources()[i] for i in moments] if any(are_lasting) else []
+    are_proportional = [
+        _is_of_gradient(x) and not x.marks & ANY_ROOT for x in results[:num_leaves]
+    ]
     return GradientUses(
         is_linear=not any(_Mark.NONLINEAR in x.marks for x in results),
-        is_proportional=any(
-            _is_of_gradient(x) and not x.marks & ANY_ROOT for x in results[:num_leaves]
-        ),
+        is_proportional=any(are_proportional),
+        are_normalized=[
+            x.kind >= _Kind.LINEAR and not is_proportional
+            for x, is_proportional in zip(results, are_proportional, strict=False)
+        ],
         are_signs=[_Mark.SIGN in x and not x & ANY_ROOT for x in steps],
         are_lasting=are_lasting,
         are_accumulated=are_accumulated,

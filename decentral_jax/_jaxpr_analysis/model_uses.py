@@ -63,6 +63,8 @@ class ModelUses(NamedTuple):
     copies: list[int]
     # Whether any change of variables fits. A projection, for example, has none.
     is_equivariant: bool
+    # Whether it takes any other function of the new parameters than a multiple.
+    projects: bool
     # The axes along which it sends arrays, as an average of gradients does.
     axes: frozenset[str]
 
@@ -100,12 +102,13 @@ def model_uses(
     nonlinear = [x.value for x in events if not x.is_linear]
     true_reads = _reads_of(nonlinear)
     of_params = {k for k, i in enumerate(inputs) if i >= num_updates + num_states}
+    projects = any(x.is_sum for x in nonlinear)
     is_equivariant = not (
-        uses.adds_penalty
+        projects
+        or uses.adds_penalty
         # A distance from a copy, as in DoG, would grow with a worker's own noise.
         or any(x.reads & of_params and x.reads - of_params for x in nonlinear)
         or any(x.kind == _Kind.PENALTY for x in steps)
-        or any(x.is_sum for x in nonlinear)
         or true_reads & _reads_of([x.value for x in events if x.is_linear])
     )
     return ModelUses(
@@ -113,6 +116,7 @@ def model_uses(
         [(position, k in true_reads) for k, position in enumerate(inputs)],
         copies,
         is_equivariant,
+        projects,
         uses.axes,
     )
 
@@ -221,6 +225,9 @@ class _Uses(Interpreter[_Value]):
 
     def chosen(self, condition: _Value, values: Sequence[_Value]) -> _Value:
         return _highest(values)
+
+    def matters(self, eqn: JaxprEqn, needed: bool) -> bool:
+        return needed or bool(eqn.effects)
 
     def operation(self, eqn: JaxprEqn) -> Rule:
         name = eqn.primitive.name

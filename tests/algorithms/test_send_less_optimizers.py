@@ -17,6 +17,7 @@ import decentral_jax as dj
 from benchmarks.support.master_weights import with_master_weights
 from decentral_jax.transforms._base._checked import states_in
 from tests.support.compressors import normal
+from tests.support.tiers import slow_except
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -159,11 +160,117 @@ def test_a_projection_is_refused_and_the_remedy_works(algorithm):
     projection = optax.stateless(lambda *trees: jax.tree.map(project, *trees, START))
     with pytest.raises(ValueError, match="wrap only the part that takes the step"):
         trained(ALGORITHMS[algorithm](optax.chain(ADAMW, projection)))
-    remedy = optax.chain(dj.for_workers(ADAMW), projection)
-    outer = {"send_less": ALGORITHMS["send_less"], "for_workers": gossip}[algorithm]
-    model = trained(outer(remedy))
+    remedies = {
+        "send_less": optax.chain(ALGORITHMS["send_less"](ADAMW), projection),
+        "for_workers": gossip(optax.chain(dj.for_workers(ADAMW), projection)),
+    }
+    model = trained(remedies[algorithm])
     assert np.abs(model["kernel"] - START["kernel"]).max() < 0.21
     assert_like(model, trained(dj.all_reduce_sgd(optax.chain(ADAMW, projection))))
+
+
+def trace(tx):
+    def step(params):
+        return tx.update(params, tx.init(params), params)
+
+    jax.eval_shape(jax.vmap(step, None, axis_size=N, axis_name="workers"), START)
+
+
+def nonnegative(params):
+    return optax.projections.projection_non_negative(params)
+
+
+CORRECTED = dj.for_workers(ADAMW)
+WORKER_ADAMW = dj.worker_adamw(2e-3, weight_decay=0.5)
+PROJECTING = {
+    "nonnegative": optax.chain(CORRECTED, optax.keep_params_nonnegative()),
+    "worker_adamw": optax.chain(WORKER_ADAMW, dj.project(nonnegative)),
+    "ball": optax.chain(CORRECTED, dj.project(optax.projections.projection_l2_ball)),
+    "one leaf": optax.chain(
+        CORRECTED,
+        optax.masked(dj.project(nonnegative), {"kernel": False, "bias": True}),
+    ),
+    "SGD": optax.chain(SGD, optax.keep_params_nonnegative()),
+}
+
+
+@pytest.mark.parametrize("streaming", slow_except([False, True], False))
+@pytest.mark.parametrize("name", slow_except(PROJECTING, "nonnegative"))
+def test_send_less_refuses_a_projection_in_any_place(name, streaming):
+    with pytest.raises(ValueError, match=r"dj\.project"):
+        trace(dj.send_less(PROJECTING[name], ratio=30, streaming=streaming))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("streaming", [False, True])
+def test_a_projection_after_send_less_holds_in_every_step(streaming):
+    algorithm = dj.send_less(optax.adam(1e-2), ratio=30, streaming=streaming)
+    tx = optax.chain(algorithm, dj.project(nonnegative))
+
+    def train(noise):
+        def step(carry, noise):
+            params, state = carry
+            updates, state = tx.update(params - START["kernel"] + noise, state, params)
+            return (params + updates, state), (params + updates).min()
+
+        start = jnp.full(SHAPE, 0.5)
+        (params, _), least = jax.lax.scan(step, (start, tx.init(start)), noise)
+        return params, least
+
+    noise = 0.3 * normal((N, STEPS, *SHAPE), seed=3)
+    params, least = jax.jit(jax.vmap(train, axis_name="workers"))(noise)
+    assert least.min() >= 0
+    assert np.abs(params - np.maximum(START["kernel"], 0)).mean() < 0.05
+
+
+def in_two_parts(for_kernel, for_bias):
+    parts = {"kernel": for_kernel, "bias": for_bias}
+    return optax.partition(parts, {name: name for name in parts})
+
+
+NORMALIZING = {
+    "Adam": ADAMW,
+    "Lion": optax.lion(1e-3),
+    "Muon": optax.contrib.muon(1e-2),
+    "Adafactor": ADAFACTOR(),
+}
+
+
+@pytest.mark.parametrize("name", slow_except(NORMALIZING, "Adam"))
+def test_a_part_without_the_correction_of_another_is_refused(name):
+    def algorithm(for_kernel):
+        optimizer = optax.chain(CLIP(30), in_two_parts(for_kernel, WORKER_ADAMW))
+        return ALGORITHMS["send_less"](optimizer)
+
+    with pytest.raises(ValueError, match=r"params\['kernel'\].*put dj\.for_workers"):
+        trace(algorithm(NORMALIZING[name]))
+    trace(algorithm(dj.for_workers(NORMALIZING[name])))
+
+
+def with_mean_of_models():
+    def update(updates, mean, params):
+        new = optax.apply_updates(params, updates)
+        return updates, jax.tree.map(
+            lambda x, y: 0.9 * x + 0.1 * jnp.tanh(y), mean, new
+        )
+
+    return optax.GradientTransformation(optax.tree.zeros_like, update)
+
+
+HARMLESS = {
+    "a frozen part": in_two_parts(WORKER_ADAMW, optax.set_to_zero()),
+    "a part with SGD": optax.chain(CLIP(30), in_two_parts(CORRECTED, SGD)),
+    "a flattened model": optax.flatten(WORKER_ADAMW),
+    "noise": optax.chain(CORRECTED, optax.add_noise(0.1, 0.5, 0)),
+    "a record of the new parameters": optax.chain(CORRECTED, with_mean_of_models()),
+    "master weights": with_master_weights(WORKER_ADAMW),
+}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("name", HARMLESS)
+def test_send_less_takes_other_optimizers_that_bring_their_correction(name):
+    trace(ALGORITHMS["send_less"](HARMLESS[name]))
 
 
 def gossip(optimizer):

@@ -12,6 +12,7 @@ import optax
 from decentral_jax import compression, transforms
 from decentral_jax._collectives.axis import AxisName, WorkerAxis
 from decentral_jax._core.checks import (
+    check_arrays,
     check_axis_name,
     check_bool,
     check_choice,
@@ -27,8 +28,10 @@ from decentral_jax._rules.turns import entry_bits
 from decentral_jax.algorithms._send_less._flat import flat_averaging
 from decentral_jax.algorithms._send_less._period import period_for
 from decentral_jax.algorithms._send_less._wrapping import (
+    check_all_corrected,
+    check_no_projection,
     for_workers_once,
-    takes_proportional_steps,
+    uses_of_gradients,
 )
 from decentral_jax.transforms._base._batch_weights import weighing_chain
 from decentral_jax.transforms._base._local_optimizer import (
@@ -160,10 +163,20 @@ def send_less(
     def update_fn(updates, state, params=None, **extra_args):
         if streaming:
             mark_gradient(updates)
-        require_params(params, "send_less")
-        is_proportional = not is_flat and takes_proportional_steps(
-            local, updates, state[-2], params, extra_args
-        )
+        check_arrays("updates", updates)
+        check_arrays("params", require_params(params, "send_less"))
+        local_update = functools.partial(local.update, **extra_args)
+        arguments = updates, state[-2], params
+        # `dj.for_workers` refuses a projection by itself. The rounding of master
+        # weights, and the second gradient of SAM, would pass for one.
+        is_wrapped = isinstance(state[-2], transforms.ForWorkersState) and not is_flat
+        if not (is_wrapped or is_narrow(params) or "grad_fn" in extra_args):
+            check_no_projection(local.init, local_update, *arguments)
+        is_proportional = False
+        if not is_flat:
+            uses = uses_of_gradients(local_update, *arguments)
+            check_all_corrected(uses, updates, state[-2])
+            is_proportional = uses.is_proportional
         num_workers = WorkerAxis.bind_if_any(axis_name).size
         update = algorithm(params, num_workers, is_proportional).update
         return update(updates, state, params, **extra_args)

@@ -378,8 +378,8 @@ def _check_uses(model: ModelUses, uses: GradientUses) -> None:
             "is no multiple of them, or hides "
             "a norm of them and a decay in one conditional or jit: wrap only the part "
             "that takes the step, as in "
-            "optax.chain(dj.for_workers(optax.adam(1e-3)), projection). dj.send_less "
-            "then adds no wrapper."
+            "optax.chain(dj.for_workers(optax.adam(1e-3)), rest). dj.send_less then "
+            "adds no wrapper, but needs a projection after it, in dj.project."
         )
     if uses.normalizes_average:
         raise ValueError(
