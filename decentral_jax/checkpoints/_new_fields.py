@@ -29,6 +29,7 @@ NEW_FIELDS = {
     "GradientDifferencesState": ("count estimate mean memory", "recent_sizes"),
     "LocalDetagState": ("count correction tracker inner", "peak recent_sizes"),
     "MultiLevelState": ("count covers", "batch_weights"),
+    "OperatingRatesState": ("count inner", "shares_time"),
     "PeriodicAveragingState": ("count start outer covers", "batch_weights"),
     "StreamingState": ("count common momentum residual sent measured", "batch_weights"),
     "TrackGradientsState": ("count tracker gradient", "peak recent_sizes"),

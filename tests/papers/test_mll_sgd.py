@@ -11,6 +11,7 @@ from tests.reference import integers, local_updates
 from tests.support.layouts import LAYOUTS, equations, nested_vmap, primitives
 from tests.support.registry import UNEVEN
 from tests.support.small_runs import BYTES, HUBS, TARGETS, exchanges, path
+from tests.support.tiers import slow_except
 from tests.support.trajectories import assert_follows, schedule
 
 
@@ -48,23 +49,83 @@ def test_traffic_of_hubs_and_workers():
             assert sent == {}
 
 
-def test_even_steps_come_in_their_ticks():
-    rates, ticks = np.array([[0.1, 0.7], [1 / 3, 1], [0.25, 0.999], [0.3, 1e-3]]), 2000
-    tx = dj.mll_sgd(1.0, dj.topology.ring(4), tau=2, q=1, rates=rates, skips="even")
+RATES = np.array([[0.1, 0.7], [1 / 3, 1], [0.25, 0.999], [0.3, 1e-3]])
+
+
+def even_steps(rates, tau, q, ticks, first_tick=0):
+    """Returns whether each worker takes a step, `[workers, ticks]`."""
+    tx = dj.mll_sgd(1.0, dj.topology.ring(4), tau=tau, q=q, rates=rates, skips="even")
 
     def takes_steps(x):
         def tick(state, _):
             return tx.update(x, state, x)[1], dj.uses_gradient(tx, state)
 
-        return jax.lax.scan(tick, tx.init(x), length=ticks)[1]
+        first, *others = tx.init(x)
+        start = first._replace(count=jnp.int32(first_tick)), *others
+        return jax.lax.scan(tick, start, length=ticks)[1]
 
     found = jax.jit(nested_vmap(takes_steps, HUBS))(np.ones((4, 2), "float32"))
-    expected = [
-        [integers.takes_even_step(p, t) for t in range(ticks)] for p in rates.flat
-    ]
-    np.testing.assert_array_equal(np.reshape(found, (8, ticks)), expected)
+    return np.reshape(np.asarray(found), (8, ticks))
+
+
+@pytest.mark.parametrize(("tau", "q"), slow_except([(4, 1), (1, 1), (5, 3)], (4, 1)))
+def test_even_steps_are_even_and_follow_no_cycle_of_the_data(tau, q):
+    steps, rates = even_steps(RATES, tau, q, 25200), RATES.reshape(8, 1)
+    for period in tau, q * tau:
+        work = steps.reshape(8, -1, period).sum(-1)
+        assert (np.abs(work - period * rates) < 1).all()
+    for cycle in range(1, 11):
+        frequencies = steps.reshape(8, -1, cycle).mean(1)
+        np.testing.assert_allclose(frequencies - rates, 0, atol=0.01)
     with pytest.raises(ValueError, match=r"skips.*'random'.*'even'"):
         dj.mll_sgd(1.0, dj.topology.ring(4), tau=2, q=1, skips="evenly")
+
+
+@pytest.mark.medium
+def test_workers_of_one_rate_skip_different_ticks():
+    working = even_steps(0.5, 4, 1, 400).sum(0)
+    assert 3 <= working.min() <= working.max() <= 5
+
+
+@pytest.mark.medium
+def test_a_stored_run_with_one_fixed_phase_keeps_it():
+    """Its field `shares_time` has the initial value, but its count has not."""
+    expected = [
+        [integers.takes_even_step(p, t) for t in range(1, 2000)] for p in RATES.flat
+    ]
+    np.testing.assert_array_equal(even_steps(RATES, 2, 1, 1999, first_tick=1), expected)
+
+
+def rising(count):
+    return 1 + count.astype("float32")
+
+
+SCHEDULED = {
+    "SGD": optax.sgd(rising),
+    "Adam": optax.adam(rising, b1=0.5, b2=0.5),
+    "injected": optax.inject_hyperparams(optax.sgd)(rising),
+    "for_workers": dj.for_workers(optax.sgd(rising)),
+    "guarded": optax.apply_if_finite(optax.masked(optax.sgd(rising), True), 1),
+}
+
+
+@pytest.mark.parametrize("skips", slow_except(["even", "random"], "even"))
+@pytest.mark.parametrize("name", slow_except(SCHEDULED, "Adam"))
+def test_schedules_count_ticks(name, skips, standard_promotion):
+    """Adam's own count must still be that of its moments."""
+    ring, ticks = dj.topology.ring(4), 30
+    tx = dj.mll_sgd(SCHEDULED[name], ring, tau=99, q=1, rates=RATES, skips=skips)
+
+    def worker(x):
+        def tick(state, _):
+            updates, new = tx.update(-x, state, x)
+            return new, (updates, dj.uses_gradient(tx, state))
+
+        return jax.lax.scan(tick, tx.init(x), length=ticks)[1]
+
+    updates, steps = jax.jit(nested_vmap(worker, HUBS))(np.ones((4, 2), "float32"))
+    expected = np.asarray(steps) * np.arange(1, ticks + 1)
+    np.testing.assert_allclose(updates, expected, rtol=1e-5)
 
 
 def test_workers_operate_at_their_rates():
