@@ -217,4 +217,4 @@ def takes_even_step(p, t):
     so 0.3 is 3 / 10. At the rate 0, there is no step.
     """
     p = Fraction(p).limit_denominator(10**6) if isinstance(p, float) else Fraction(p)
-    return p > 0 and any(math.ceil(k / p) == t for k in range(t + 1))
+    return p > 0 and math.ceil(math.floor(t * p) / p) == t
