@@ -51,7 +51,8 @@ class Language(settings.RunOptions):
     calls: tuple[str, ...] = ADVICE
     """Names from experiments/suite/calls.py. Those run that suit the data and the
     optimizer."""
-    at_once: int = 1
+    # Without it in their text, options that differ only in this one resume each other.
+    at_once: int = dataclasses.field(default=1, repr=False)
     """Calls that run side by side. With more, one compiles while another trains."""
 
     def check(self) -> None:
