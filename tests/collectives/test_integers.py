@@ -10,6 +10,7 @@ import pytest
 
 import decentral_jax as dj
 from decentral_jax._collectives import integers
+from tests.reference import default_detag
 from tests.reference import integers as reference
 from tests.support.pages import marked
 
@@ -302,3 +303,24 @@ def test_blocks_of_zeros_pass_the_debugging_flags(name):
         steps = jax.vmap(first_step, axis_name="workers")(gradients)
     np.testing.assert_allclose(steps["used"], -0.1, rtol=0.01)
     assert not steps["unused"].any()
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("wire_dtype", ["float64", "int8"])
+def test_detag_follows_its_reference_through_two_refreshes(wire_dtype, x64):
+    ring, steps = dj.topology.ring(8), 260
+    rng = np.random.default_rng(0)
+    curvatures, optima = 3 ** rng.random((8, 10)), rng.standard_normal((8, 10))
+
+    def gradient(t, i, x):
+        return curvatures[i] * (x - optima[i])
+
+    problem = gradient, np.zeros(10), ring.matrix, 0.002, steps
+    if wire_dtype == "int8":
+        expected = reference.detag(*problem, [10], 8, period=4)
+    else:
+        expected = default_detag.detag(*problem)
+    tx = dj.detag(0.002, ring, wire_dtype=wire_dtype)
+    data = curvatures, optima
+    found = trained(tx, jnp.zeros(10), lambda x, a: a[0] * (x - a[1]), data, steps)
+    np.testing.assert_allclose(found, expected[-1], rtol=0, atol=1e-12)

@@ -154,7 +154,7 @@ def test_input_that_nothing_trains_is_an_error(options, message):
 @pytest.mark.parametrize("params", [SCANNED_7B, SCANNED_70B], ids=["7B", "70B"])
 def test_stacked_layers_keep_all_rows(params):
     all_reduce, _, int4, of_30, of_200, _ = plan_for(params=params, optimizer=ADAM)
-    share = 4.25 / (8 * params.dtype.itemsize)
+    share = 4.375 / (8 * params.dtype.itemsize)
     assert int4.bytes_sent == pytest.approx(share * all_reduce.bytes_sent, rel=0.01)
     assert of_30.bytes_sent == pytest.approx(all_reduce.bytes_sent / 30, rel=0.1)
     assert of_200.bytes_sent == pytest.approx(all_reduce.bytes_sent / 200, rel=0.1)

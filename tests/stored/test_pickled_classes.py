@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 
+import decentral_jax as dj
 from decentral_jax._core import old_pickles
 from tests.support.registry import ALGORITHMS
 from tests.support.stored.archives import DATA
@@ -32,10 +33,21 @@ def test_every_path_of_a_release_opens():
         except (AttributeError, ImportError):
             lost.append(f"{module}.{name}")
             continue
+        if name == "DetagState":  # It has lost a field.
+            found = type(found.__new__(found, "count", "correction", "inner", "peak"))
         # It is the present class, not a copy.
         present = importlib.import_module(found.__module__)
         assert found is getattr(present, name)
     assert not lost, "add these modules to decentral_jax/_core/old_pickles.py"
+
+
+@pytest.mark.parametrize("sizes", [(), (5,)])
+def test_a_state_of_detag_loses_only_its_peak(sizes):
+    fields = b"".join(b"K" + bytes([x]) for x in (1, 2, 3, 4, *sizes))
+    kind = reference("decentral_jax.transforms._gossip._detag", "DetagState")[:-1]
+    assert pickle.loads(kind + b"(" + fields + b"t\x81.") == dj.DetagState(
+        1, 2, 3, *sizes
+    )
 
 
 @pytest.mark.slow
