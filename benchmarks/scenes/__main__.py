@@ -37,7 +37,9 @@ from experiments.support.tables import print_table
 HOST = str(Path(__file__).with_name("host.py"))
 # Each call is timed so often, in turn with the others.
 REPEATS = 3
-TIMED_STEPS = 20  # whole periods of all calls
+# These are whole periods.
+TIMED_STEPS = 20
+TIMED_STEPS_OF_DETAG = 128
 COLUMNS = (
     *("call", "loss", "steps", "ms per step", "seconds", "speedup"),
     "ms on a fast network",
@@ -67,13 +69,13 @@ def timed(group: Group, names: list[str], repeats: int) -> dict[str, list[float]
     times: dict[str, list[float]] = {name: [] for name in names}
     for _ in range(repeats):
         for name in names:
-            seconds = max(group.ask("seconds", name, TIMED_STEPS))
-            times[name].append(1000 * seconds / TIMED_STEPS)
+            count = TIMED_STEPS_OF_DETAG if name == "DeTAG" else TIMED_STEPS
+            times[name].append(1000 * max(group.ask("seconds", name, count)) / count)
     return times
 
 
 def step_times(
-    scene_name: str, job: Job, data_dir: Path
+    scene_name: str, job: Job, data_dir: Path, calls: list[str]
 ) -> tuple[dict[str, list[float]], dict[str, list[float]]]:
     """Performs `timed` on the scene's hosts, and on equal ones with unlimited links."""
     scene = SCENES[scene_name]
@@ -85,31 +87,33 @@ def step_times(
         n = len(cluster.waits)
         with Hosts(n) as hosts, started(hosts, sys.executable, HOST) as group:
             group.ask("host", scene_name, str(data_dir))
-            timed(group, names, 1)  # compiles
+            for name in names:
+                group.ask("seconds", name, 2)  # compiles
             group.ask("set_wait", [COMPUTE] * n)
             on_fast_network.update(timed(group, names, 1))
             group.ask("set_wait", [COMPUTE * x for x in cluster.waits])
             with wired(hosts, cluster, model_bytes):
                 times.update(timed(group, names, REPEATS))
 
-    names = [x for x in (*RIVALS, *scene.calls) if x != APAM]
+    names = [x for x in calls if x != APAM]
     time_calls(scene, [x for x in names if not x.endswith(FAST_ONLY)])
     if on_fast_hosts := [x for x in names if x.endswith(FAST_ONLY)]:
         time_calls(scene.without_slow_hosts(), on_fast_hosts)
-    if APAM in scene.calls:
+    if APAM in calls:
         times[APAM] = [asynchronous.step_time(scene, job) for _ in range(REPEATS)]
         equal_hosts = scene._replace(waits=(1,) * job.workers)
         on_fast_network[APAM] = [asynchronous.step_time(equal_hosts, job)]
     return times, on_fast_network
 
 
-def rows(scene_name: str, data_dir: Path) -> Iterator[list[str]]:
-    """Yields the row of each call."""
+def rows(scene_name: str, data_dir: Path, only: list[str]) -> Iterator[list[str]]:
+    """Yields the row of each call, or of the baselines and those that begin so."""
     scene = SCENES[scene_name]
     job, names = scene.job(data_dir), [*RIVALS, *scene.calls]
+    names = [x for x in names if x in BASELINES or x.startswith(tuple(only))]
     length = job.task.steps
     needed = {name: steps.steps_to_loss(scene, job, name) for name in names}
-    times, on_fast_network = step_times(scene_name, job, data_dir)
+    times, on_fast_network = step_times(scene_name, job, data_dir, names)
     medians = {name: statistics.median(times[name]) for name in names}
     to_beat = length * min(medians[name] for name in BASELINES) / 1000
     for name, count in needed.items():
@@ -133,11 +137,15 @@ def main() -> None:
     parser = command.parser(__doc__)
     parser.add_argument("scene", choices=SCENES)
     parser.add_argument("--data-dir", type=Path, required=True, help="as for the suite")
+    parser.add_argument(
+        "--only", nargs="+", default=[""], help="calls whose names begin like this"
+    )
     options = parser.parse_args()
     isolate()
     scene = SCENES[options.scene]
     title = f"{options.scene}: the task {scene.task}, in place of {scene.cluster}"
-    print_table(title, COLUMNS, rows(options.scene, options.data_dir.resolve()))
+    found = rows(options.scene, options.data_dir.resolve(), options.only)
+    print_table(title, COLUMNS, found)
 
 
 if __name__ == "__main__":

@@ -28,7 +28,7 @@ def all_reduce_sgd(
     Args:
       optimizer: An optax optimizer, or a learning rate or schedule for plain SGD.
       wire_dtype: Dtype to which messages are rounded, such as "bfloat16". "int4"
-        sends 7.5 times fewer bytes than float32, and makes up for its rounding errors
+        sends 7.3 times fewer bytes than float32, and makes up for its rounding errors
         in later steps; so does "int8".
       axis_name: Name of the worker axis.
 

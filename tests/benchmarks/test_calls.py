@@ -6,7 +6,7 @@ import time
 import jax
 import pytest
 
-from benchmarks.speed import calls
+from benchmarks.speed import calls, one_worker
 from benchmarks.support.recommended import Job
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -35,3 +35,16 @@ def test_the_command_prints_each_call_beside_the_baseline(monkeypatch, capsys):
     baseline, ours = (x.strip("| ").split(" | ") for x in printed.splitlines()[-2:])
     assert (baseline[0], ours[0]) == ("pmean, seconds", "gossip")
     assert [float(x) > 0 for x in ours[1:]] == [True] * 3
+
+
+def test_one_worker_holds_a_residual_more_with_four_bits():
+    model = calls.Perceptron(64, 1, False)
+    batch = calls.batch_of(model, 2)
+    exact, rounded = (
+        one_worker.compiled(name, Job(8), model, batch, "step")
+        for name in ("pmean", "all-reduce-int4")
+    )
+    assert one_worker.milliseconds(rounded, repeats=1) > 0
+    model_bytes = 4 * 2 * 64 * 128
+    assert one_worker.peak_bytes(exact) > 3 * model_bytes
+    assert one_worker.peak_bytes(rounded) > one_worker.peak_bytes(exact) + model_bytes

@@ -3,6 +3,7 @@
 import gzip
 import pydoc_data.topics
 
+import jax
 import numpy as np
 import pytest
 
@@ -13,8 +14,14 @@ from experiments.language.options import ADVICE, Language
 from experiments.suite.calls import CALLS
 from experiments.suite.program import Program
 
-pytestmark = pytest.mark.usefixtures("standard_promotion")
 TEXT = "".join(pydoc_data.topics.topics.values())[:60_000]
+
+
+@pytest.fixture(autouse=True)
+def standard_promotion_in_all_threads():
+    jax.config.update("jax_numpy_dtype_promotion", "standard")
+    yield
+    jax.config.update("jax_numpy_dtype_promotion", "strict")
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from jax import lax
 
 
 def detag(optimizer, rounds, eta, axis="workers"):
-    """The library also guards against spikes, and may mix the models more lazily."""
+    """The library also refreshes, guards against spikes, and may mix more lazily."""
 
     def mix(z):
         n = lax.axis_size(axis)
