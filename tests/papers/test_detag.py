@@ -20,7 +20,7 @@ RING = dj.topology.ring
 
 def test_the_default_call_follows_the_reference(x64):
     def reference(gradient, start, rate, steps):
-        settings = LAYER_SIZES, 4, 4, 0.9  # four bits, the period, and the momentum
+        settings = LAYER_SIZES, 8, 4, 0.9  # eight bits, the period, and the momentum
         return integers.detag(gradient, start, RING(8).matrix, rate, steps, *settings)
 
     assert_follows(dj.detag(optax.sgd(schedule, momentum=0.9), RING(8)), reference)
