@@ -157,8 +157,8 @@ def codes_of(blocks: jax.Array, grids: Grids) -> jax.Array:
 
 def _nearest_of_many(sizes: jax.Array, grids: Grids) -> jax.Array:
     """Returns the levels of eight bits."""
-    depths = jnp.maximum(grids.top - sizes, 0) >> 8  # so that nothing overflows
-    levels = (depths * LEVELS_PER_OCTAVE + (OCTAVE >> 9)) >> 15
+    depths = jnp.clip(grids.top - sizes, 0, DEEPEST)  # so that nothing overflows
+    levels = (depths * LEVELS_PER_OCTAVE + OCTAVE // 2) >> 23
     last = grids.zero - 2
     is_below_half = levels >= last + LEVELS_PER_OCTAVE
     return jnp.where(is_below_half, grids.zero, jnp.minimum(levels, last))
