@@ -6,14 +6,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-import jax.numpy as jnp
 import optax
 
 import decentral_jax as dj
 from benchmarks.scenes import rivals
 from experiments.suite import calls, program
 from experiments.suite.calls import CALLS, Call, Job, Rate
-from experiments.suite.optimizers import OPTIMIZERS, Optimizer
+from experiments.suite.optimizers import Optimizer
 from experiments.suite.tasks import TASKS
 
 HOSTS = 8  # in all scenes but one
@@ -67,16 +66,8 @@ def _by_neighbors(gradients: Any) -> Any:
 
 
 def _mll_sgd(job: Job, rate: Rate, skips: Any) -> Optimizer:
-    """A slow worker's schedule counts its own steps, and so must run faster."""
-    schedule = job.schedule(rate)
-
-    def by_ticks(count: Any) -> Any:
-        own_rate = jnp.ravel(jnp.array(RATES))[dj.worker_index(("hub", "worker"))]
-        return schedule(count.astype(own_rate.dtype) / own_rate)
-
-    optimizer = job.clipped(OPTIMIZERS[OPTIMIZER](by_ticks, **job.task.adamw))
     ring = dj.topology.ring(HOSTS // 2)
-    local = dj.for_workers(optimizer)
+    local = dj.for_workers(calls.plain(job, rate))
     return dj.mll_sgd(local, ring, tau=SLOWDOWN, q=1, rates=RATES, skips=skips)
 
 

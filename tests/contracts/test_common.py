@@ -323,6 +323,8 @@ def test_counters_wrap_around(name, monkeypatch):
     """Periodic actions keep their rhythm after the counter wraps around."""
     algorithm = COMMON[name]
     workers, targets = on_one_device(algorithm), targets_of(algorithm)
+    largest = max(30, 2 * len(algorithm.sent or ()))  # at least two periods
+    steps = 2 * largest + 10
 
     def moved():
         tx = algorithm.make(0.05)
@@ -332,7 +334,7 @@ def test_counters_wrap_around(name, monkeypatch):
                 carry = train_step(tx, carry, target)
                 return carry, carry[0]
 
-            return lax.scan(body, carry, length=70)[1]
+            return lax.scan(body, carry, length=steps)[1]
 
         run = workers.spmd(run)
         carry = start(tx, workers)
@@ -340,10 +342,10 @@ def test_counters_wrap_around(name, monkeypatch):
         return run(carry, targets), draws
 
     expected, draws = moved()
-    monkeypatch.setattr(numbers, "LARGEST_COUNT", 30)
+    monkeypatch.setattr(numbers, "LARGEST_COUNT", largest)
     found, _ = moved()
     # Random numbers repeat after wrapping: compare only the steps before.
-    length = 30 - 12 if draws else 70
+    length = largest - 12 if draws else steps
     jax.tree.map(
         lambda x, y: np.testing.assert_array_equal(
             np.moveaxis(x, -2, 0)[:length], np.moveaxis(y, -2, 0)[:length]
