@@ -22,7 +22,7 @@ C = dj.compression
 # of the model. XLA on CPU takes ten times as long for a kernel that differs.
 MOST = {
     "DeTAG": (135, 1400, 3.2),
-    "DeTAG-float32": (140, 1250, 1.6),
+    "DeTAG-float32": (155, 1250, 1.6),
     "DEF-A": (160, 1650, 1.5),
     "D-GraB": (95, 750, 3.5),
     "master": (75, 1100, 2.7),

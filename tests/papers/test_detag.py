@@ -9,7 +9,7 @@ from sklearn.datasets import load_digits
 
 import decentral_jax as dj
 from decentral_jax.topology import _modes
-from decentral_jax.transforms._gossip._detag_rounds import stable_mixing
+from decentral_jax.transforms._gossip._detag_rounds import refresh_of, stable_mixing
 from tests.reference import default_detag, integers
 from tests.support.small_runs import GRADIENTS, run_on_gradients
 from tests.support.tiers import slow_except
@@ -302,3 +302,9 @@ def test_schedules_of_detags_optimizer_count_phases(standard_promotion):
     _, state = run_on_gradients(published_detag(optax.adam(0.1)))
     counts = optax.tree.get(state.inner, "count")
     np.testing.assert_array_equal(counts[0], np.repeat([0, 1, 2, 3], 4)[1:13])
+
+
+@pytest.mark.parametrize("topology", GRAPHS[1:], ids=str)
+def test_a_refresh_leaves_little_of_any_disagreement(topology):
+    """The reference looks at all eigenvectors, and the library at two."""
+    assert refresh_of(topology, 1) == default_detag.refresh(topology.matrix, 1)

@@ -120,9 +120,12 @@ def stable_mixing(
 def refresh_of(topology: Topology, rounds: int) -> tuple[int, int]:
     """Returns the steps between two refreshes, and their rounds.
 
-    These rounds have the paper's momentum, which is the fastest in the long run.
+    These rounds have the paper's momentum, which is the fastest in the long run. With
+    it, the modes of the extreme eigenvalues are the last to vanish.
     """
-    factors = _factors(modes_of(topology).eigenvalues, np.array([momentum(topology)]))
+    eigenvalues = np.sort(modes_of(topology).eigenvalues)
+    extremes = np.concatenate([eigenvalues[:1], eigenvalues[-1:]])
+    factors = _factors(extremes, np.array([momentum(topology)]))
     left = (abs(x).max(initial=0) for x in factors)
     fresh_rounds = next(i for i, x in enumerate(left, 1) if x <= LEFT_BY_REFRESH)
     intervals = math.ceil(fresh_rounds / (DEAREST_REFRESH * rounds))
