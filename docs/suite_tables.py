@@ -12,7 +12,8 @@ from experiments.text_table import Table
 
 DOCS = Path(__file__).resolve().parent
 BOTH_RATES = "suite", "suite-optimizers"
-MAIN = "suite-tuned", *BOTH_RATES
+TUNED_RATE = "suite-rounded", "suite-tuned"
+MAIN = *TUNED_RATE, *BOTH_RATES
 
 
 class Cell(NamedTuple):
@@ -95,7 +96,7 @@ def cells(*runs: str) -> list[Cell]:
 
 def counted(call: str) -> list[Cell]:
     """Returns the cells of a call that have a share, from its newest run."""
-    newest = [x for x in cells(MAIN[0]) if x.call == call]
+    newest = [x for x in cells(*TUNED_RATE) if x.call == call]
     chosen = newest or cells(*BOTH_RATES)
     return [x for x in chosen if x.call == call and x.share != "none"]
 

@@ -4,8 +4,9 @@ It compiles the update from shapes alone, without activations, and runs nothing.
 goes from the cheapest step to the dearest. A *copy* is one device's part of the model
 in float32. Seconds are those of the CPU, for tracing and compiling.
 
-GPT-2 has 148 leaves. The Llamas have stacked layers. That of 8 billion parameters is in
-bfloat16 with float32 master weights, and each worker splits it over eight devices.
+GPT-2 has 148 leaves, and the other GPT 49. The Llamas have stacked layers. That of 8
+billion parameters is in bfloat16 with float32 master weights, and each worker splits it
+over eight devices.
 
 Needs the extra `gpu-compiler`, but no GPU.
 """
@@ -60,6 +61,7 @@ class Model(NamedTuple):
 
 MODELS = {
     "gpt2": Model(model_shapes.gpt2()),
+    "gpt-110m": Model(model_shapes.gpt_without_biases()),
     "llama-1.2b": Model(model_shapes.stacked_llama(16, 2048, 512, 8192)),
     "llama-8b": Model(
         model_shapes.stacked_llama(32, 4096, 1024, 14336, is_tied=False), 8, "bfloat16"
@@ -102,7 +104,8 @@ def cells(program: Program, baseline: Program, model: Model) -> dict[str, str]:
         "seconds to compile": f"{program.seconds:.0f}",
         f"beside {BASELINE}": f"{program.seconds / baseline.seconds:.1f}",
         "kernels": spread([x.kernels for x in works], ","),
-        "peak GB": f"{program.memory / 1e9:.1f}",
+        "GB touched": spread([x.touched / 1e9 for x in works], ".1f"),
+        "peak GB": f"{program.memory / 1e9:.2f}",
         "peak copies": f"{program.memory / model.copy_bytes:.1f}",
         "GB sent": spread([x.sent / 1e9 for x in works], ".2f"),
     }

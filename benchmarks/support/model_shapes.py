@@ -36,6 +36,12 @@ def gpt2(layers: int = 12, width: int = 768) -> Shapes:
     return [(50_257, width), (1024, width), *layers * layer, *norm]
 
 
+def gpt_without_biases(layers: int = 12, width: int = 768) -> Shapes:
+    """Returns the matrices of a GPT with 110 million parameters."""
+    layer = [(width, 3 * width), (width, width), (width, 4 * width), (4 * width, width)]
+    return [(32_768, width), *layers * layer]
+
+
 def adapters(rank: int = 8) -> Shapes:
     """Returns those of adapters on that model's queries and values."""
     down = LLAMA_WIDTH, rank

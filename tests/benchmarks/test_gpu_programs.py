@@ -253,3 +253,14 @@ def test_gossip_holds_one_gradient_and_the_messages_of_one_leaf(call, copies):
     program = real_shapes.compiled(CALLS[call], model, worker_adamw=True)
     cells = real_shapes.cells(program, program, model)
     assert copies - 1 <= float(cells["peak copies"]) < copies
+
+
+def test_four_bits_touch_and_hold_little_more_than_pmean():
+    model = real_shapes.MODELS["gpt-110m"]
+    exact, rounded = (
+        real_shapes.compiled(CALLS[name], model)
+        for name in ("pmean", "all-reduce-int4")
+    )
+    touched = [x.kernels(max).work().touched for x in (exact, rounded)]
+    assert touched[0] < touched[1] <= 1.5 * touched[0]
+    assert rounded.memory <= 1.3 * exact.memory

@@ -42,6 +42,5 @@ def test_the_tables(capsys, standard_promotion):
             assert_is_shown(printed, tables.pop(program))
     assert not tables
     result = names["result"]
-    assert result.share("DeTAG") > 0.85  # With exact messages, it keeps 0.94.
-    for paper in "DEF-A", "D-GraB", "APAM", "MLL-SGD":
+    for paper in "DeTAG", "DEF-A", "D-GraB", "APAM", "MLL-SGD":
         assert result.share(paper) > 0.9

@@ -14,7 +14,7 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from tests.reference import default_detag, worker_adam
+from tests.reference import default_detag, tracking, worker_adam
 from tests.support.registry import ALGORITHMS
 
 pytestmark = pytest.mark.usefixtures("standard_promotion", "optimized")
@@ -155,6 +155,10 @@ def test_they_stay_with_a_compressor_that_has_no_zero(name):
 
 DEFAULT_SETTINGS = default_detag.settings(RING.matrix)
 DEFAULT_ROUNDS = default_detag.phase_matrix(RING.matrix, *DEFAULT_SETTINGS)
+INTERVAL, FRESH_COUNT = default_detag.refresh(RING.matrix, DEFAULT_SETTINGS[0])
+FRESH_ROUNDS = default_detag.phase_matrix(
+    RING.matrix, FRESH_COUNT, tracking.momentum_of_gossip(RING.matrix)
+)
 
 
 def in_float64(name, adamw, steps):
@@ -171,7 +175,10 @@ def in_float64(name, adamw, steps):
             y, last = mixed(y, 1) + gradient - last, gradient
             x = mixed(x, 1) + adamw(y, x)
         elif name == "detag_default":
-            y = np.tensordot(DEFAULT_ROUNDS, gradient + correction, 1)
+            y = gradient + correction
+            if t % INTERVAL == 0:
+                y = np.tensordot(FRESH_ROUNDS, gradient, 1)
+            y = np.tensordot(DEFAULT_ROUNDS, y, 1)
             correction = y - gradient if t > 1 else correction
             x = mixed(x + adamw(y, x), 1)
         elif name == "detag":
