@@ -41,6 +41,8 @@ def test_training_from_copies_ends_elsewhere_only_if_refused(name):
     algorithm = ALGORITHMS[name]
     tx, sizes = algorithm.make(0.02), tuple(named(algorithm.shape).values())
     targets = np.random.default_rng(0).normal(size=(*sizes, 32)).astype("f4")
+    # Copies mislead the default DeTAG only until its first refresh, in step 128.
+    steps = 60 if name == "detag_default" else 800
 
     def train(carry, target):
         def step(carry, _):
@@ -48,7 +50,7 @@ def test_training_from_copies_ends_elsewhere_only_if_refused(name):
             updates, state = tx.update(params - target, state, params)
             return (optax.apply_updates(params, updates), state), None
 
-        return lax.scan(step, carry, length=800)[0]
+        return lax.scan(step, carry, length=steps)[0]
 
     run = jax.jit(nested_vmap(train, algorithm.shape))
     start = jnp.zeros((*sizes, 32))
