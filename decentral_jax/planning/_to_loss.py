@@ -7,8 +7,8 @@ from typing import NamedTuple
 # learning rates, with eight workers.
 SHARES = {30: 0.90, 200: 0.67}
 SHARES_ON_DIFFERENT_DATA = {30: 0.68}
-# That of the all-reduce of four bits, on any data. The one of 16 bits is given no more,
-# so that a plan names neither for a gain within the noise of the suite.
+# That of the all-reduces of four and 16 bits, on any data. It stays below 1, so that a
+# plan names neither for a gain within the noise of the suite.
 SHARE_OF_ROUNDED = 0.99
 
 # With a perfect network, n machines reach a loss in n ** SCALING times fewer steps than

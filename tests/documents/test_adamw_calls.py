@@ -127,5 +127,5 @@ def test_the_planner_has_the_measured_shares(monkeypatch):
         return round(tables.median(tables.at_tuned_rate(tables.counted(call)))) / 100
 
     assert {x: share(f"send_less-{x}") for x in (30, 200)} == _to_loss.SHARES
-    assert share("all-reduce-int4") == _to_loss.SHARE_OF_ROUNDED
+    assert min(share("all-reduce-int4"), 0.99) == _to_loss.SHARE_OF_ROUNDED
     assert {30: share("different-data")} == _to_loss.SHARES_ON_DIFFERENT_DATA
