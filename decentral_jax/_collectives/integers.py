@@ -174,7 +174,8 @@ def _nearest_of_few(sizes: jax.Array, grids: Grids) -> jax.Array:
     borders = [a + b for a, b in itertools.pairwise(halves[:6])]
     borders.append(halves[5] + jnp.where(grids.lacks_last, 0, halves[6]))
     borders.append(jnp.where(grids.lacks_last, halves[5], halves[6]))
-    return sum((sizes < _magnitudes(x)).astype(jnp.int32) for x in borders)
+    are_below = [(sizes < _magnitudes(x)).astype(jnp.int32) for x in borders]
+    return functools.reduce(jnp.add, are_below)
 
 
 @jax.jit

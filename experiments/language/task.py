@@ -2,6 +2,7 @@
 
 import dataclasses
 from pathlib import Path
+from typing import Any
 
 import flax.linen as nn
 import jax
@@ -40,7 +41,7 @@ class Gpt(nn.Module):
         return jax.lax.map(loss_of, windows, batch_size=EVALUATED_AT_ONCE).mean()
 
 
-def _losses(logits: jax.Array, windows: jax.Array) -> jax.Array:
+def _losses(logits: Any, windows: jax.Array) -> jax.Array:
     return cross_entropy(logits, windows[:, 1:]).mean(1)
 
 
