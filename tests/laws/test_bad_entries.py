@@ -12,6 +12,7 @@ import numpy as np
 import optax
 import pytest
 
+import decentral_jax as dj
 from tests.support.laws import LARGE_RUN
 from tests.support.rounded_calls import CALLS, N, generator, last_model, times_as_far
 
@@ -95,3 +96,36 @@ def test_a_bad_entry_harms_no_other(name, guard):
         if not (np.isfinite(found).all() and ratio < 2):
             failures.append((case, round(float(ratio), 1)))
     assert not failures, f"{len(failures)} cases fail: {failures}"
+
+
+RING = dj.topology.ring(N)
+TRACKERS = {
+    "dsgt": lambda x: dj.dsgt(x, RING),
+    "as published": lambda x: dj.detag(x, RING, as_published=True, rounds=3),
+    "local steps": lambda x: dj.detag(x, RING, local_steps=2),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", TRACKERS)
+def test_a_leaf_of_nan_hides_no_spike_and_stops_no_tracker(name):
+    def gradient(params, optimum, step):
+        sound = params[1] - optimum + jnp.where(step == 100, 1e12, 0)
+        return [jnp.full(4, jnp.nan), sound]
+
+    guard = optax.chain(optax.zero_nans(), optax.clip(10.0), optax.sgd(0.05))
+    optima = generator(name).standard_normal((N, 4), np.float32)
+    tx = TRACKERS[name](guard)
+
+    def worker(optimum):
+        def step(carry, count):
+            params, state = carry
+            updates, state = tx.update(gradient(params, optimum, count), state, params)
+            return (optax.apply_updates(params, updates), state), None
+
+        start = [jnp.ones(4)] * 2
+        return jax.lax.scan(step, (start, tx.init(start)), jnp.arange(1500))[0][0][1]
+
+    # Each worker's own model is at the optimum only if the tracker works.
+    found = jax.jit(jax.vmap(worker, axis_name="workers"))(optima - optima.mean(0))
+    assert abs(found).max() < 1e-3

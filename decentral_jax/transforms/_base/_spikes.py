@@ -74,10 +74,9 @@ def size_of(tree: PyTree, least: Any, axis: WorkerAxis) -> jax.Array:
     groups: dict[Any, list[jax.Array]] = {}
     for i, y in enumerate(leaves):
         sizes = jnp.abs(y).astype(jnp.float32)
-        sizes = jnp.where(jnp.isfinite(sizes), sizes, 0)
         groups.setdefault(i if are_split() else y.shape, []).append(sizes)
-    joined = (functools.reduce(jnp.maximum, x) for x in groups.values())
-    largest = [x.max(initial=0) for x in joined]
+    joined = (functools.reduce(_larger_finite, x) for x in groups.values())
+    largest = [jnp.where(jnp.isfinite(x), x, 0).max(initial=0) for x in joined]
     size = functools.reduce(jnp.maximum, largest, lax.stop_gradient(least))
     # Devices that share a leaf must treat it alike, and so need one size.
     others = varying_axes(size) - varying_axes(least) - set(axis.mesh)
@@ -86,3 +85,9 @@ def size_of(tree: PyTree, least: Any, axis: WorkerAxis) -> jax.Array:
         size = lax.pmax(size, names)
     # Along other axes of a user's map, each part or run does with its own size.
     return declared_equal(size, others)
+
+
+def _larger_finite(x: jax.Array, y: jax.Array) -> jax.Array:
+    """Is `jnp.maximum`, but takes what is not finite only if both are so."""
+    # If each array were masked by itself, XLA on CPU would store all of them.
+    return jnp.where(jnp.isfinite(x) & ((x > y) | ~jnp.isfinite(y)), x, y)
