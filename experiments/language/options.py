@@ -9,8 +9,8 @@ from experiments.errors import UsageError
 
 HEAD_WIDTH = 64
 ADVICE = (
-    *("all-reduce-int4", "DeTAG", "send_less-30", "different-data"),
-    *("DEF-A", "MLL-SGD", "master", "D2", "hubs"),
+    *("data_parallel-int8", "all-reduce-int4", "DeTAG", "send_less-30"),
+    *("different-data", "DEF-A", "MLL-SGD", "master", "D2", "hubs"),
 )
 
 
