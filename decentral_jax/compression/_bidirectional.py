@@ -4,7 +4,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import jax
 import jax.numpy as jnp
@@ -16,11 +16,12 @@ from decentral_jax._collectives.packing import joined_except
 from decentral_jax._collectives.stacking import stacked_by_kind
 from decentral_jax._core.checks import check_bool
 from decentral_jax._core.numbers import PyTree, power_of_two_near, wide, widened
-from decentral_jax._core.varying import barrier, varying_axes
+from decentral_jax._core.varying import barrier, grouped, varying_axes
 from decentral_jax.compression._base import Codec, Exchange, Leaves, Like, check_codec
 from decentral_jax.compression._blocks import BlockQuantize
 from decentral_jax.compression._cosine import CosineTopK
 from decentral_jax.compression._planes import eighths, pack, unpack
+from decentral_jax.compression._side_by_side import SideBySide
 from decentral_jax.compression._top_k import TopK
 
 # Leaves of which a worker would get fewer bytes are joined: a part of a few entries
@@ -34,6 +35,8 @@ LARGEST_EXCESS = 1.25
 # From rows of so many bytes on, a CPU compresses one after another, which then share
 # their temporary arrays.
 ROW_BY_ROW_FROM = 1 << 18
+# With longer blocks, the padding of arrays side by side could outgrow them.
+LONGEST_PADDED_BLOCK = 4096
 
 
 @dataclasses.dataclass(frozen=True)
@@ -113,17 +116,18 @@ class Bidirectional:
         are_large = [not is_small(_first(x), n) for x in stacks]
         arrays, split = joined_except(stacks, are_large)
         # Of each array, worker i is responsible for row i.
-        rows, cut = self._side_by_side([_in_rows(x, n, self.codec) for x in arrays])
+        rows, codecs, backs, restore = self._side_by_side(arrays, n)
         keys = self.codec.keys(key, len(rows), exchange)
         back_keys = self.back.keys(jax.random.fold_in(key, n), len(rows), exchange)
 
-        def decoded(codec, payloads):
+        def decoded(codecs, payloads):
             """Decompresses payloads of n rows for each array."""
-            known = back_keys if codec.linear else [None] * len(rows)
-            return [
-                jax.vmap(lambda p, k=k, like=x[0]: codec.decompress(k, p, like))(p)
-                for k, p, x in zip(known, payloads, rows, strict=True)
-            ]
+
+            def of_array(codec, key, payload, x):
+                key = key if codec.linear else None
+                return jax.vmap(lambda p: codec.decompress(key, p, x[0]))(payload)
+
+            return [*map(of_array, codecs, back_keys, payloads, rows)]
 
         # Selected elementwise, because XLA does not fuse an update at an index.
         mine = jnp.arange(n, dtype=me.dtype)[:, None] == me
@@ -134,28 +138,26 @@ class Bidirectional:
 
         def with_own_row(payloads):
             """Decompresses payloads; this worker's own row is not compressed."""
-            pairs = zip(decoded(self.codec, payloads), rows, strict=True)
+            pairs = zip(decoded(codecs, payloads), rows, strict=True)
             return [jnp.where(mine, own_row(x), y) for y, x in pairs]
 
         def stacks_of(rows):
-            pairs = zip(cut(rows), arrays, strict=True)
-            whole = [y.reshape(-1)[: x.size].reshape(x.shape) for y, x in pairs]
-            return split(whole)
+            return split(restore(rows))
 
         # Send each row to the worker that is responsible for it.
         payloads = [
-            _each_row(self.codec.compress, jax.random.split(k, n), x)
-            for k, x in zip(keys, rows, strict=True)
+            _each_row(codec.compress, jax.random.split(k, n), x)
+            for codec, k, x in zip(codecs, keys, rows, strict=True)
         ]
         sent, arrived = map(with_own_row, (payloads, exchange.all_to_all(payloads)))
         # Send the means of this worker's rows to all, and receive those of the others.
         averages = [wide(x).mean(0) for x in arrived]
         payloads = [
-            self.back.compress(k, y.astype(x.dtype))
-            for k, y, x in zip(back_keys, averages, rows, strict=True)
+            back.compress(k, y.astype(x.dtype))
+            for back, k, y, x in zip(backs, back_keys, averages, rows, strict=True)
         ]
         payloads, reports = exchange.gather((payloads, report(stacks_of(sent))))
-        means = decoded(self.back, payloads)
+        means = decoded(backs, payloads)
         # What the second compression removes is still to be sent by this worker, whose
         # share in the mean is 1 / n.
         errors = barrier(
@@ -168,58 +170,67 @@ class Bidirectional:
 
         return stacks_of(own), stacks_of(means), reports
 
+    def _pieces(self, x: jax.Array, num_workers: int) -> int:
+        """Returns into how many an array falls, each of which is cut into parts."""
+        return 1
+
     def _side_by_side(
-        self, arrays: Leaves
-    ) -> tuple[Leaves, Callable[[Leaves], Leaves]]:
-        """Joins arrays `[n, length]` at the bounds of the codecs' blocks.
-
-        The blocks stay the same, and XLA compiles the kernels of the exchange only
-        once. The second result cuts such arrays again.
-        """
+        self, arrays: Leaves, num_workers: int
+    ) -> tuple[Leaves, list[Codec], list[Codec], Callable[[Leaves], Leaves]]:
+        """Returns arrays `[n, length]`, their two codecs, and the way back."""
         codec = self.codec
-        if type(codec) is not BlockQuantize or codec != self.back:
-            return arrays, list
-        if on_tpu() or are_split():
-            return arrays, list
-        unit = math.lcm(codec.block, 8)  # Eight entries share a byte.
-        groups: dict[Any, list[int]] = {}
-        # A group ends with its first array whose last block is short.
-        for i in sorted(
-            range(len(arrays)), key=lambda i: arrays[i].shape[1] % unit > 0
-        ):
-            kind = arrays[i].dtype, varying_axes(arrays[i])
-            has_ended = kind in groups and arrays[groups[kind][-1]].shape[1] % unit
-            groups.setdefault(i if has_ended else kind, []).append(i)
+        rows = [
+            _in_rows(x, self._pieces(x, num_workers), num_workers, codec)
+            for x in arrays
+        ]
+        may_join = (
+            type(codec) is BlockQuantize
+            and codec == self.back
+            and codec.block <= LONGEST_PADDED_BLOCK
+            and not (on_tpu() or are_split())
+        )
+        kinds = [(x.dtype, varying_axes(x)) for x in rows]
+        groups = grouped(kinds, [not (may_join and x.size) for x in rows])
+        joined, joins = [], []
+        for members in ([rows[i] for i in group] for group in groups):
+            if sum(x.shape[1] for x in members) > 1:
+                assert isinstance(codec, BlockQuantize)
+                joins.append(SideBySide.of(codec, members))
+                joined.append(joins[-1].join(members))
+            else:
+                joins.append(None)
+                joined.append(members[0].squeeze(1))
 
-        def cut(joined_arrays: Leaves) -> Leaves:
-            by_number = {}
-            for x, group in zip(joined_arrays, groups.values(), strict=True):
-                parts = lax.split(x, [arrays[i].shape[1] for i in group], 1)
-                by_number.update(zip(group, parts, strict=True))
-            return [by_number[i] for i in range(len(arrays))]
+        def restore(joined: Leaves) -> Leaves:
+            found = {}
+            for x, join, group in zip(joined, joins, groups, strict=True):
+                shapes = [rows[i].shape[1:] for i in group]
+                members = join.cut(x, shapes) if join else [x[:, None]]
+                found.update(zip(group, members, strict=True))
+            return [_from_rows(found[i], x) for i, x in enumerate(arrays)]
 
-        members = ([arrays[i] for i in group] for group in groups.values())
-        return [jnp.concatenate(x, 1) for x in members], cut
+        codecs, backs = ([x or usual for x in joins] for usual in (codec, self.back))
+        return joined, codecs, backs, restore
 
 
 class BidirectionalOfStacks(Bidirectional):
     """Takes leaves that are stacked along a leading axis, and returns such stacks.
 
-    Small leaves are treated one by one. A stack of larger ones is cut into parts as one
-    array, so they must not share a block of the codec: see `fills_blocks`.
+    Both codecs are one `BlockQuantize`. No two of the larger leaves share a block.
     """
 
     _gets_stacks = True
+
+    def _pieces(self, x: jax.Array, num_workers: int) -> int:
+        assert isinstance(self.codec, BlockQuantize)
+        leaf = _first(x)
+        fills_blocks = leaf.size % (num_workers * self.codec.block) == 0
+        return 1 if fills_blocks or is_small(leaf, num_workers) else len(x)
 
 
 def is_small(leaf: Like, num_workers: int) -> bool:
     """Returns whether a leaf is joined with others."""
     return math.prod(leaf.shape) * leaf.dtype.itemsize < num_workers * MIN_PART_BYTES
-
-
-def fills_blocks(leaf: jax.Array, codec: BlockQuantize, num_workers: int) -> bool:
-    """Returns whether each worker's part of a leaf consists of whole blocks."""
-    return leaf.size % (num_workers * codec.block) == 0
 
 
 def _first(stack: jax.Array) -> jax.ShapeDtypeStruct:
@@ -259,11 +270,20 @@ def _filler(codec: Codec, dtype: jnp.dtype) -> float:
     return max(smallest, float(jnp.finfo(widened(dtype)).tiny))
 
 
-def _in_rows(x: jax.Array, count: int, codec: Codec) -> jax.Array:
-    """Returns the entries of an array in rows of equal length, padded at the end."""
+def _in_rows(x: jax.Array, pieces: int, count: int, codec: Codec) -> jax.Array:
+    """Returns `[count, pieces, length]`: each piece in rows, padded at the end."""
+    size = x.size // pieces
+    padding = (0, 0), (0, -size % count)
     filler = _filler(codec, x.dtype)
-    flat = jnp.pad(x.reshape(-1), (0, -x.size % count), constant_values=filler)
-    return flat.reshape(count, -1)
+    flat = jnp.pad(x.reshape(pieces, size), padding, constant_values=filler)
+    return flat.reshape(pieces, count, -(-size // count)).swapaxes(0, 1)
+
+
+def _from_rows(rows: jax.Array, like: jax.Array) -> jax.Array:
+    """Undoes `_in_rows`."""
+    count, pieces, length = rows.shape
+    flat = rows.swapaxes(0, 1).reshape(pieces, count * length)
+    return flat[:, : like.size // pieces].reshape(like.shape)
 
 
 class _SmallLeaves:

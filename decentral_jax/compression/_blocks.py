@@ -37,12 +37,36 @@ class BlockQuantize(Codec):
         zeros, see `keep_zeros` in `dj.compression.block_quantize`.
         """
         blocks = self._in_blocks(wide(x))
-        sizes = jnp.abs(blocks)
-        # The last block may be padded with zeros, which do not count.
+        codes, magnitudes = self._encoded(blocks, self._lengths(x.size))
+        planes = pack(eighths(codes.reshape(-1)[: x.size]), self.bits)
+        return planes, magnitudes.astype(x.dtype)
+
+    def decompress(
+        self, key: jax.Array | None, payload: PyTree, like: Like
+    ) -> jax.Array:
+        """Rebuilds an approximate array from `payload`, the result of `compress`."""
+        planes, magnitudes = payload
+        size = math.prod(like.shape)
+        values = self._decoded(self._in_blocks(unpack(planes, (size,))), magnitudes)
+        return values.reshape(-1)[:size].reshape(like.shape).astype(like.dtype)
+
+    def _in_blocks(self, x: jax.Array) -> jax.Array:
+        """Returns the entries as `[blocks, block]`, with zeros at the end."""
+        block = min(self.block, max(x.size, 1))
+        return jnp.pad(x.reshape(-1), (0, -x.size % block)).reshape(-1, block)
+
+    def _lengths(self, size: int) -> jax.Array:
+        """Returns `[blocks, 1]`: how many entries of each block are no padding."""
         # A NumPy constant would fail in JAX in a conditional under an outer vmap.
-        num_blocks, length = blocks.shape
-        is_last = jnp.arange(num_blocks)[:, None] == num_blocks - 1
-        lengths = jnp.where(is_last, length - (blocks.size - x.size), length)
+        last = (size - 1) // self.block
+        is_last = jnp.arange(last + 1)[:, None] == last
+        return jnp.where(is_last, size - last * self.block, min(self.block, size))
+
+    def _encoded(
+        self, blocks: jax.Array, lengths: jax.Array
+    ) -> tuple[jax.Array, jax.Array]:
+        """Returns the code of each entry, and the magnitudes. The padding must be 0."""
+        sizes = jnp.abs(blocks)
         lengths = lengths.astype(sizes.dtype)
 
         def total(values):
@@ -72,24 +96,11 @@ class BlockQuantize(Codec):
                 total(jnp.where(is_large, sizes, 0)) / jnp.maximum(num_large, 1),
             ]
             codes |= is_large.astype(jnp.uint8) << 1
-        planes = pack(eighths(codes.reshape(-1)[: x.size]), self.bits)
-        return planes, jnp.stack(magnitudes).astype(x.dtype)
+        return codes, jnp.stack(magnitudes)
 
-    def decompress(
-        self, key: jax.Array | None, payload: PyTree, like: Like
-    ) -> jax.Array:
-        """Rebuilds an approximate array from `payload`, the result of `compress`."""
-        planes, magnitudes = payload
-        size = math.prod(like.shape)
-        codes = self._in_blocks(unpack(planes, (size,)))
+    def _decoded(self, codes: jax.Array, magnitudes: jax.Array) -> jax.Array:
         values = jnp.where(codes >> 1 == 1, magnitudes[-1], magnitudes[0])
-        values = jnp.where(codes & 1 == 1, -values, values)
-        return values.reshape(-1)[:size].reshape(like.shape).astype(like.dtype)
-
-    def _in_blocks(self, x: jax.Array) -> jax.Array:
-        """Returns the entries as `[blocks, block]`, with zeros at the end."""
-        block = min(self.block, max(x.size, 1))
-        return jnp.pad(x.reshape(-1), (0, -x.size % block)).reshape(-1, block)
+        return jnp.where(codes & 1 == 1, -values, values)
 
 
 def block_quantize(

@@ -222,12 +222,6 @@ def test_the_users_flags_and_split_models_keep_their_schedule(monkeypatch):
     assert on_gpus().compiler_options[passes] == expected
 
 
-ONE_MORE_COPY = pytest.mark.xfail(
-    reason="to keep idle entries at rest, the exchange holds a further copy",
-    raises=AssertionError,
-)
-
-
 @pytest.mark.parametrize(
     ("call", "worker_adamw", "gigabytes"),
     [
@@ -236,9 +230,8 @@ ONE_MORE_COPY = pytest.mark.xfail(
         ("DeTAG-float32", False, 40),
         ("DeTAG", False, 30),
         ("all-reduce-int4", False, 30),
-        ("send_less-30", False, 56),
-        ("send_less-200", True, 43 if jax.__version_info__ >= (0, 12) else 56),
-        pytest.param("send_less-200", True, 40, marks=ONE_MORE_COPY),
+        ("send_less-30", False, 45 if jax.__version_info__ >= (0, 12) else 56),
+        ("send_less-200", True, 40 if jax.__version_info__ >= (0, 12) else 56),
     ],
 )
 def test_llama_with_8_billion_parameters_fits(call, worker_adamw, gigabytes):

@@ -95,6 +95,16 @@ def test_twelve_layers_take_few_kernels(name):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("standard_promotion")
+def test_leaves_that_end_in_short_blocks_take_no_more_kernels():
+    shapes = calls.shapes_of(calls.MODELS["12-layers-1m"])
+    method = calls.timed("send_less-30", Job(4, clips=False), shapes).method
+    kernels = kernels_of(papers.compiled_update(shapes, method))
+    assert len(set(kernels)) <= 400
+    assert len(kernels) <= MOST["send_less-30"][1]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [k for k, x in ALGORITHMS.items() if not x.variant])
 def test_no_leaf_adds_a_constant_to_the_arguments_of_the_map(name):
     """Compiling a `shard_map` takes a time that grows with their number squared."""

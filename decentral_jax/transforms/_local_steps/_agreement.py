@@ -104,12 +104,13 @@ def measure_agreement(
             )
         axis = WorkerAxis.bind(axis_name)
         state = state._replace(inner=new)
-        return mean, measured(state, updates, mean, params, worker_share, axis)[0]
+        squares, _ = mean_squares(state, updates, mean, params, worker_share, axis)
+        return mean, with_ratios(state, squares)
 
     return with_promptness(for_any_axes(init_fn, update_fn), is_prompt(exchange))
 
 
-def measured(
+def mean_squares(
     state: AgreementState,
     updates: PyTree,
     mean: PyTree,
@@ -117,10 +118,11 @@ def measured(
     worker_share: jax.Array | None,
     axis: WorkerAxis,
     others: PyTree = (),
-) -> tuple[AgreementState, PyTree]:
-    """Returns the state with the numbers of the exchange that has led to its `inner`.
+) -> tuple[jax.Array, PyTree]:
+    """Returns the squared norms of the exchange that has led to the state's `inner`.
 
-    It also returns the mean of a few `others` numbers, which share the message.
+    Those of parts of the model add up. It also returns the mean of a few `others`
+    numbers, which share the message.
     """
     dtype = state.agreement.dtype
     residuals = _residuals(state.inner, params, mean)
@@ -139,10 +141,16 @@ def measured(
         # remove. So it is compared with the change as the exchange gets it.
         terms = jnp.concatenate([change, weighted(terms, share)])
     terms, others = mapped_packed(axis.mean_of_few, (terms, others), axis, math.inf)
-    change, scaled_change, residual = terms[0], terms[-2], terms[-1]
-    agreement = _ratio(norms[2], change)
-    residual = safe_sqrt(_ratio(residual, scaled_change))
-    return AgreementState(agreement, residual, state.inner), others
+    return jnp.stack([norms[2], terms[0], terms[-1], terms[-2]]), others
+
+
+def with_ratios(state: AgreementState, squares: jax.Array) -> AgreementState:
+    """Returns the state with the two numbers that follow from `mean_squares`."""
+    mean, change, residual, scaled_change = squares
+    return state._replace(
+        agreement=_ratio(mean, change),
+        residual=safe_sqrt(_ratio(residual, scaled_change)),
+    )
 
 
 def _ratio(numerator: jax.Array, denominator: jax.Array) -> jax.Array:
