@@ -160,26 +160,25 @@ print("ends")
 
 @pytest.mark.slow
 def test_ctrl_c_ends_all_peers(tmp_path):
-    """Although their last models have not arrived."""
+    """Although their last models have not arrived.
+
+    JAX can swallow a KeyboardInterrupt while it traces, so the first steps come before.
+    """
     program = tmp_path / "train.py"
-    program.write_text(PROGRAM.replace("== 20", "< 0"))
-    process = subprocess.Popen(
-        [
-            sys.executable,
-            "-m",
-            "decentral_jax.launch",
-            "--peers",
-            "3",
-            str(program),
-            "x",
-        ],
+    report = 'if peer.step == 5:\n            print("trains", flush=True)\n        '
+    program.write_text(PROGRAM.replace("if peer.step == 20", f"{report}if False"))
+    launcher = sys.executable, "-m", "decentral_jax.launch"
+    with subprocess.Popen(
+        [*launcher, "--peers", "3", str(program), "x"],
         env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])},
         stdout=subprocess.PIPE,
         text=True,
-    )
-    assert process.stdout is not None
-    for _ in range(3):
-        assert "begins at 0" in process.stdout.readline()
-    process.send_signal(signal.SIGINT)
-    assert process.wait(10) == 130
-    process.stdout.close()
+    ) as process:
+        try:
+            assert process.stdout is not None
+            lines = [process.stdout.readline() for _ in range(6)]
+            assert sum("trains" in line for line in lines) == 3
+            process.send_signal(signal.SIGINT)
+            assert process.wait(10) == 130
+        finally:
+            process.terminate()  # A second signal kills the peers.
