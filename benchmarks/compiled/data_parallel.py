@@ -22,6 +22,7 @@ import optax
 import decentral_jax as dj
 from benchmarks.compiled import gpu
 from benchmarks.compiled.real_shapes import cpu_seconds
+from benchmarks.support.memory import peak_bytes
 from experiments.support import command
 from experiments.support.tables import print_table
 from experiments.training.models import Transformer
@@ -130,9 +131,7 @@ def row(trainer: Trainer, wire_dtype: str | None, repeats: int) -> list[str]:
     programs, seconds = zip(
         *(compiled(trainer, wire_dtype) for _ in range(repeats)), strict=True
     )
-    memory = programs[0].memory_analysis()
-    results = memory.output_size_in_bytes - memory.alias_size_in_bytes
-    peak = memory.argument_size_in_bytes + memory.temp_size_in_bytes + results
+    peak = peak_bytes(programs[0])
     work = programs[0].cost_analysis()  # None for GPUs that are not there
     sent = dj.communication_cost(programs[0]).bytes_by_axis
     across = sum(size for axes, size in sent.items() if "replica" in axes)

@@ -20,6 +20,7 @@ from benchmarks.compiled.chips import MEMORY_LIMIT, chip_of
 from benchmarks.compiled.gpu import Kernels
 from benchmarks.compiled.language_model import CONTEXT
 from benchmarks.compiled.schedule import Schedule, Times
+from benchmarks.support.memory import peak_bytes, scratch_bytes
 from decentral_jax._collectives.inner import resolve
 from decentral_jax._core.numbers import PyTree
 from decentral_jax._traffic import hlo
@@ -162,13 +163,11 @@ def compiled_program(lowered: jax.stages.Lowered, workers: dj.Workers) -> Progra
     memory = compiled.memory_analysis()
     assert text is not None
     assert memory is not None
-    outside = memory.output_size_in_bytes - memory.alias_size_in_bytes
-    scratch = memory.temp_size_in_bytes + outside
     return Program(
         text=text,
         workers=workers,
-        scratch=scratch,
-        memory=memory.argument_size_in_bytes + scratch,
+        scratch=scratch_bytes(compiled),
+        memory=peak_bytes(compiled),
         seconds=seconds,
         size=memory.generated_code_size_in_bytes,
     )

@@ -18,6 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 
 import decentral_jax as dj
+from benchmarks.support.memory import peak_bytes
 from benchmarks.support.recommended import BASELINE, CALLS, Job
 from experiments.errors import UsageError
 from experiments.quality.training import loss_of
@@ -90,13 +91,6 @@ def milliseconds(program: Compiled, repeats: int) -> float:
     return 1e3 * float(np.median(seconds)) / steps
 
 
-def peak_bytes(program: Compiled) -> int:
-    """Returns the memory that XLA assigns to a step, with its state."""
-    memory = program.advance.memory_analysis()
-    results = memory.output_size_in_bytes - memory.alias_size_in_bytes
-    return memory.argument_size_in_bytes + memory.temp_size_in_bytes + results
-
-
 def compare(model: Any, batch: Batch, options: argparse.Namespace) -> None:
     """Prints a table for the step, and one for the update, with clipped AdamW."""
     columns = [x for x in options.columns if x != "compiling"]
@@ -122,7 +116,7 @@ def compare(model: Any, batch: Batch, options: argparse.Namespace) -> None:
                 f"{times[name]:.2f}",
                 f"{times[name] / times[BASELINE]:.2f}",
                 f"{(times[name] - times[BASELINE]) * 1e9 / size:.1f}",
-                f"{peak_bytes(program) / 1e9:.2f}",
+                f"{peak_bytes(program.advance) / 1e9:.2f}",
             ]
             for name, program in of_column.items()
         ]

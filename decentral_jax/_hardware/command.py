@@ -70,10 +70,10 @@ def check() -> int:
     compares = not _has_only_the_reference()
     _say(f"\n{n} workers{', relative difference from one CPU device' * compares}:")
     failed = []
-    for name, sizes, make in results.families(n):
+    for name, difference in results.comparisons(n):
         try:
             with jax.numpy_dtype_promotion("standard"):  # which optax's Adam needs
-                found = results.difference(make(), sizes)
+                found = difference()
             is_right, outcome = found <= results.TOLERANCE, f"{found:.0e}"
         except Exception as error:  # The report is wanted most if something fails.
             is_right, outcome = False, f"{type(error).__name__}: {error}"

@@ -24,11 +24,19 @@ TOLERANCE = 1e-3
 FLATTENING_RATIO = 120
 
 Sizes = dict[str, int]
-Family = tuple[str, Sizes, Callable[[], Any]]
+# A name, the sizes of the worker axes, and a constructor.
+Family = tuple[str, Sizes, Callable[[], optax.GradientTransformation]]
+
+
+def comparisons(n: int) -> Iterator[tuple[str, Callable[[], float]]]:
+    """Yields the name of each call, and what finds its difference from one CPU."""
+    yield "data_parallel", _difference_under_jit
+    for name, sizes, make in families(n):
+        yield name, functools.partial(_difference, make, sizes)
 
 
 def families(n: int) -> Iterator[Family]:
-    """Yields the name, the sizes of the worker axes, and a constructor of each one."""
+    """Yields the transformations, for `n` workers."""
     yield from _advised_calls(n)
     yield from _other_families(n)
 
@@ -62,7 +70,6 @@ def _advised_calls(n: int) -> Iterator[Family]:
 
     all_reduce = functools.partial(algorithms.all_reduce_sgd, sgd)
     send_less = functools.partial(algorithms.send_less, sgd)
-    yield "data_parallel", one_axis, lambda: data_parallel
     yield "all-reduce", one_axis, all_reduce
     yield "int4 all-reduce", one_axis, lambda: all_reduce(wire_dtype="int4")
     yield "int8 all-reduce", one_axis, lambda: all_reduce(wire_dtype="int8")
@@ -122,14 +129,13 @@ def _on_workers(**sizes: int) -> tuple[Workers, Any]:
     return workers, workers.spmd(_train, static_argnames="tx")
 
 
-def difference(tx: Any, sizes: Sizes) -> float:
+def _difference(make: Callable[[], Any], sizes: Sizes) -> float:
     """Returns how far a short run on the devices ends from one on a single CPU.
 
     The last bit can move an entry to another level of a compressor, and flattening
     spreads that over its matrix. That is rare, so the median over some data counts.
     """
-    if tx is data_parallel:
-        return _difference_under_jit()
+    tx = make()
     workers, train = _on_workers(**sizes)
     on_one: Any = functools.partial(_train, tx)
     for name in reversed(sizes):

@@ -7,6 +7,7 @@ import jax
 import pytest
 
 from benchmarks.speed import calls, one_worker
+from benchmarks.support.memory import peak_bytes
 from benchmarks.support.recommended import Job
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -46,5 +47,5 @@ def test_one_worker_holds_a_residual_more_with_four_bits():
     )
     assert one_worker.milliseconds(rounded, repeats=1) > 0
     model_bytes = 4 * 2 * 64 * 128
-    assert one_worker.peak_bytes(exact) > 3 * model_bytes
-    assert one_worker.peak_bytes(rounded) > one_worker.peak_bytes(exact) + model_bytes
+    assert peak_bytes(exact.advance) > 3 * model_bytes
+    assert peak_bytes(rounded.advance) > peak_bytes(exact.advance) + model_bytes

@@ -46,7 +46,7 @@ def test_wrong_results_and_errors_are_reported(monkeypatch, capsys):
 def test_the_verdict_says_what_was_compared(
     monkeypatch, capsys, devices, backend, verdict
 ):
-    monkeypatch.setattr(results, "difference", lambda tx, sizes: 0.0)
+    monkeypatch.setattr(results, "comparisons", lambda n: [("any", lambda: 0.0)])
     monkeypatch.setattr(speed, "report", lambda workers: [])
     monkeypatch.setattr(jax, "device_count", lambda: devices)
     monkeypatch.setattr(jax, "default_backend", lambda: backend)
@@ -67,7 +67,7 @@ def test_our_options_are_timed_beside_those_of_xla(monkeypatch):
 def test_all_families_pass(monkeypatch, capsys, standard_promotion):
     monkeypatch.setattr(speed, "report", lambda workers: [])
     assert main(["check"]) == 0
-    assert capsys.readouterr().out.count(" ok ") == len([*results.families(8)])
+    assert capsys.readouterr().out.count(" ok ") == len([*results.comparisons(8)])
 
 
 # For each row of the advice, words of its call, and the row of the check.
@@ -87,14 +87,14 @@ ADVICE = {
 def test_each_call_of_the_advice_has_a_row():
     table = own_text("docs/choosing.md").partition("<!-- generated: advice -->")[2]
     rows = table.strip().partition("\n\n")[0].splitlines()[2:]
-    checked = [name for name, _, _ in results.families(4)]
+    checked = [name for name, _ in results.comparisons(4)]
     assert rows
     for row in rows:
         assert any(words in row and ADVICE[words] in checked for words in ADVICE), row
 
 
 def test_the_manual_counts_the_rows():
-    assert f" {len([*results.families(4)])} calls" in marked("rows-of-the-check")
+    assert f" {len([*results.comparisons(4)])} calls" in marked("rows-of-the-check")
 
 
 @pytest.mark.medium
@@ -113,22 +113,20 @@ def test_the_default_send_less_flattens_with_the_fewest_workers(
     assert np.median(abs(train() - flattened)) > 10 * results.TOLERANCE
 
 
-THREE_FAMILIES = """
+THREE_CALLS = """
 import sys
 from decentral_jax.__main__ import main
 from decentral_jax._hardware import results
 
 families = results.families
-results.families = lambda n: [
-    x for x in families(n) if x[0] in ("data_parallel", "DeTAG", "MLL-SGD")
-]
+results.families = lambda n: [x for x in families(n) if x[0] in ("DeTAG", "MLL-SGD")]
 sys.exit(main(["check"]))
 """
 
 
 @pytest.mark.slow
 def test_the_check_passes_in_two_processes(tmp_path):
-    (tmp_path / "check.py").write_text(THREE_FAMILIES)
+    (tmp_path / "check.py").write_text(THREE_CALLS)
     launch = "-m", "decentral_jax.launch", "--processes", "2"
     words = [sys.executable, *launch, tmp_path / "check.py"]
     done = subprocess.run(words, capture_output=True, text=True, timeout=LONGEST_WAIT)
