@@ -1,7 +1,7 @@
 """Any optimizer for a worker that steps before the exchange.
 
-It is a change of variables, by the gains of `_gains.py`. In `_jaxpr_analysis/`,
-`model_uses.py` finds where the model takes part in it, and `gradient_uses.py` which
+It is a change of variables, by the gains of `_gains.py`. In `_interpreters/`,
+`_model_uses.py` finds where the model takes part in it, and `_gradient_uses.py` which
 optimizers need other gains, or none.
 """
 
