@@ -110,6 +110,7 @@ SLOW_FOLDERS = (
 )
 # CI divides the slow cases among so many turns, and takes one turn for each commit.
 TURNS = 4
+TAKES_TURNS = pytest.StashKey[bool]()
 # These are in every turn, because each holds a promise that no faster test checks.
 IN_EVERY_TURN = (
     # The programs of the released manual still run.
@@ -181,8 +182,14 @@ def pytest_ignore_collect(collection_path, config):
 def pytest_itemcollected(item):
     if item.nodeid.startswith("decentral_jax/"):
         item.add_marker("medium")
-    counts_as_slow = any(map(item.get_closest_marker, ["medium", "long"]))
-    if item.nodeid.startswith(SLOW_FOLDERS) or counts_as_slow:
+    is_marked = any(map(item.get_closest_marker, ["slow", "medium", "long"]))
+    is_slow = is_marked or item.nodeid.startswith(SLOW_FOLDERS)
+    is_promise = item.nodeid.partition("[")[0] in IN_EVERY_TURN
+    item.stash[TAKES_TURNS] = is_slow and not is_promise
+    if item.get_closest_marker("each_commit") and not is_slow:
+        item.add_marker("medium")
+        is_slow = True
+    if is_slow:
         item.add_marker("slow")
 
 
@@ -193,8 +200,7 @@ def pytest_runtest_setup(item):
 
 def is_in_turn(item, turn):
     """A case's turn depends only on its name, so new tests move no others."""
-    is_promise = item.nodeid.partition("[")[0] in IN_EVERY_TURN
-    if is_promise or not item.get_closest_marker("slow"):
+    if not item.stash[TAKES_TURNS]:
         return True
     # Unlike a CRC, this gives no pattern to names that differ in one character.
     checksum = hashlib.sha256(item.nodeid.encode()).digest()[0]

@@ -319,6 +319,7 @@ def test_the_outer_optimizer_sees_the_common_model():
 NOT_EMBED = {"embed": False, "head": True}
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("fragments", [1, 2])
 @pytest.mark.parametrize(
     "outer",

@@ -236,6 +236,7 @@ NORMALIZING = {
 }
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("name", slow_except(NORMALIZING, "Adam"))
 def test_a_part_without_the_correction_of_another_is_refused(name):
     def algorithm(for_kernel):
@@ -287,6 +288,7 @@ HUBS = {"hub": 4, "worker": 2}
 between_hubs = functools.partial(dj.send_less, ratio=30, axis_name="hub")
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("name", IN_HUBS)
 def test_an_average_of_gradients_inside_is_refused(name):
     with pytest.raises(ValueError, match=r"average first.*or wrap only the part"):

@@ -195,6 +195,7 @@ LATER = {
 }
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("inside", [lambda x: x, lambda x: {"opt_state": ((), x)}])
 @pytest.mark.parametrize("name", LATER)
 def test_a_later_version_of_a_state_class(tmp_path, monkeypatch, caplog, name, inside):
@@ -212,6 +213,7 @@ def test_a_later_version_of_a_state_class(tmp_path, monkeypatch, caplog, name, i
     assert all(text in caplog.text for text in [*warned, "has changed"])
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("name", NEW_FIELDS)
 def test_a_new_field_of_this_library_is_no_change(tmp_path, caplog, name):
     """It does not look like a rename, either, if the user removes a field."""

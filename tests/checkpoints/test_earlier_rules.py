@@ -194,6 +194,7 @@ WAYS = [
 ]
 
 
+@pytest.mark.each_commit
 @pytest.mark.filterwarnings("ignore:Sharding info not provided")
 @pytest.mark.parametrize(("form", "way"), WAYS)
 @pytest.mark.parametrize("change", CHANGES)
@@ -305,6 +306,7 @@ def test_the_moments_of_worker_adamw_widen(dtype, way, tmp_path):
         assert_same_leaves(migrated(old, like, tmp_path, way), expected)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(("form", "way"), [("nnx", "restore"), ("arrays", "flax")])
 @pytest.mark.parametrize("when", ["every_step", "phase_end"])
 def test_the_published_detag_asks_for_its_argument(when, form, way, tmp_path):

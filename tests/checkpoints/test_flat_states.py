@@ -69,6 +69,7 @@ def test_joined_parts_refuse_another_split(optimizer, old, new, tmp_path):
         assert_continues(start(optimizer, old), start(optimizer, new), tmp_path)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("optimizer", "new", "is_sharded"),
     [

@@ -39,6 +39,7 @@ def too_large(file):
     os.truncate(file, 64 << 30)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("exceed", [too_deep, too_large])
 @pytest.mark.parametrize("name", [DIGESTS, NOTES, EARLY_NOTES])
 def test_files_beyond_the_limits_are_refused_and_kept(tmp_path, caplog, name, exceed):
@@ -68,6 +69,7 @@ def test_files_beyond_the_limits_are_refused_and_kept(tmp_path, caplog, name, ex
     file.unlink()
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("exceed", [too_deep, too_large])
 def test_digests_beyond_the_limits_are_kept_without_a_restore(tmp_path, exceed):
     """Such a checkpoint also takes the place of none that can be restored."""

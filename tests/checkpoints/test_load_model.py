@@ -82,6 +82,7 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "name",
     ["DEF-A", *(pytest.param(x, marks=pytest.mark.slow) for x in [*OPTIMIZERS][1:])],

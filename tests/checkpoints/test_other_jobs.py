@@ -69,6 +69,7 @@ def test_objects_of_one_process_do_not_block_each_other(tmp_path):
     assert leases_in(tmp_path) == []
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("age", "waits"), [(0, True), (-3600, True), (None, True), (3600, False)]
 )
@@ -115,6 +116,7 @@ def test_a_job_that_was_replaced_while_suspended_is_refused(tmp_path, monkeypatc
         lease.acquire()
 
 
+@pytest.mark.each_commit
 def test_of_jobs_that_begin_together_one_saves(tmp_path, monkeypatch):
     monkeypatch.setattr(_lease, "RENEW_EVERY", 0.1)
     monkeypatch.setattr(_lease, "_machine", lambda: str(threading.get_ident()))

@@ -121,6 +121,7 @@ def state_of_parts(optimizer, grads):
     return jax.tree.map_with_path(joined, after_step(0), after_step(1))
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("optimizer", "directly"),
     [

@@ -360,6 +360,7 @@ def test_the_loss_does_not_jump_with_other_workers(tmp_path, name, numbers):
     assert losses[1] < 5 * losses[0]
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "rows",
     [np.float32([[1], [np.inf]]), np.int8([[1], [2]])],
@@ -379,6 +380,7 @@ def test_a_state_without_a_mean_starts_anew(tmp_path, rows):
     np.testing.assert_array_equal(found.opt_state.trace, 0)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("make_key", [jax.random.key, jax.random.PRNGKey])
 @pytest.mark.parametrize("old_workers", [1, 2])
 def test_keys_differ_between_workers_as_at_the_start(tmp_path, old_workers, make_key):
@@ -406,6 +408,7 @@ class DirectionState(NamedTuple):
     inner_state: optax.OptState
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "dtype", ["float32", pytest.param("bfloat16", marks=pytest.mark.slow)]
 )

@@ -305,6 +305,7 @@ def detached(detach):
     return TWO.replicate(tx.init(jnp.ones(3)))
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "make",
     [
@@ -392,6 +393,7 @@ def test_init_is_missing_or_wrong(tmp_path):
     assert (resize(tmp_path, arrange, init=TX.init)[0]["w"] == 5).all()
 
 
+@pytest.mark.each_commit
 def test_parts_have_other_names(tmp_path):
     def arrange(params, opt_state):
         return ({"weights": params, "optimizer": opt_state},)

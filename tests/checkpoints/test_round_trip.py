@@ -60,6 +60,7 @@ def test_what_is_equal_on_all_workers_is_stored_once(tmp_path, monkeypatch):
     assert size < 2 * sum(np.asarray(x).nbytes for x in frozen.values())
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("change", ["one bit", "swap", "sign of zero", "last worker"])
 def test_what_nearly_equals_is_stored_for_each_worker(tmp_path, change, monkeypatch):
     monkeypatch.setattr(_arrays, "WORTHWHILE", 1)

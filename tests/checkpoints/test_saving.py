@@ -162,6 +162,7 @@ def test_the_previous_checkpoint_stays_until_the_next_is_complete(
     assert restored_step(tmp_path, workers) == 2
 
 
+@pytest.mark.each_commit
 def test_the_block_completes_a_save_after_ctrl_c_in_wait(tmp_path, monkeypatch):
     workers, seal, waiting = dj.Workers(2), _files.seal, threading.Event()
     state = example_state(workers)  # first, because Ctrl-C waits after a step

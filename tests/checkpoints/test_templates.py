@@ -24,6 +24,7 @@ def restored(folder, state, old_workers, like, workers, **options):
         return checkpoints.restore(*like, **options).state
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("count", "mesh"),
     slow_except([(2, "mesh"), (2, "abstract mesh"), (4, "mesh")], (2, "mesh")),
@@ -76,6 +77,7 @@ SWITCHES = [(None, "int4"), ("int4", None), ("bfloat16", "int8")]
 RUNS = ["same workers", "other workers", "chained", "nnx"]
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("run", slow_except(RUNS, "same workers"))
 @pytest.mark.parametrize(("before", "now"), slow_except(SWITCHES, *SWITCHES[:2]))
 def test_an_all_reduce_continues_with_another_wire_dtype(before, now, run, tmp_path):

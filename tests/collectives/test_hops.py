@@ -73,6 +73,7 @@ def assert_same_bits(found, expected):
         assert np.asarray(x).tobytes() == np.asarray(y).tobytes()
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "layout",
     [

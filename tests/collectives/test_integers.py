@@ -60,6 +60,7 @@ def drawn_blocks():
     return x
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("bits", [4, 8])
 def test_each_block_is_rounded_to_the_levels_of_the_reference(bits):
     x = drawn_blocks()
@@ -76,6 +77,7 @@ def test_the_error_of_eight_bits_is_relative_to_each_entry():
     assert (abs(round_trip(x, 8) - x) <= abs(x) / 12)[is_reached].all()
 
 
+@pytest.mark.each_commit
 def test_no_error_of_four_bits_exceeds_its_entry():
     x = drawn_blocks()
     assert (abs(round_trip(x, 4) - x) <= abs(x)).all()
@@ -83,6 +85,7 @@ def test_no_error_of_four_bits_exceeds_its_entry():
     assert np.mean((round_trip(normal, 4) - normal) ** 2) < 0.013
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("bits", [4, 8])
 def test_what_is_not_finite_arrives_in_its_place_and_stays_there(bits):
     x = np.ones((5, 64), np.float32)
@@ -90,6 +93,7 @@ def test_what_is_not_finite_arrives_in_its_place_and_stays_there(bits):
     np.testing.assert_array_equal(round_trip(x, bits), x)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("bits", [4, 8])
 def test_the_largest_numbers_stay_finite(bits):
     x = np.finfo("float32").max * np.float32([[1, -1] * 32])
@@ -159,6 +163,7 @@ def test_local_steps_send_less_and_end_where_they_would(call):
     assert sent[1] / sent[0] == pytest.approx(4.375 / 32)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("name", "wire_dtype", "all_reduces"),
     [("all-reduce", "int4", 0.14), ("all-reduce", "int8", 0.27), ("DeTAG", None, 1.3)],
@@ -170,6 +175,7 @@ def test_the_bytes_sent(name, wire_dtype, all_reduces):
     assert 0.9 * all_reduces < costs.bytes_per_step / (7 * 601_007) < all_reduces
 
 
+@pytest.mark.each_commit
 def test_the_models_of_detag_mix_more_often_where_they_must():
     def period(graph, **options):
         tx = dj.detag(0.1, graph, **options)
@@ -183,6 +189,7 @@ def test_the_models_of_detag_mix_more_often_where_they_must():
     assert period(dj.topology.ring(16), rounds=7, gossip_momentum=0.44) == 1
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("graph", "rounds"), [(dj.topology.ring(8), 1), (dj.topology.complete(8), None)]
 )

@@ -74,6 +74,7 @@ def mixed_by(layout, names):
     return LAYOUTS[layout](every_case)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "layout",
     [

@@ -64,6 +64,7 @@ def messages_for(topology):
     }
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("graph", "layout"),
     [

@@ -28,6 +28,7 @@ from tests.support.layouts import compilations
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
 
+@pytest.mark.each_commit
 def test_it_has_the_losses_of_loops_by_hand(capsys):
     result = compare(rates=[RATE, 0.5], evaluations=3)
     for rate in RATE, 0.5:
@@ -328,6 +329,7 @@ def test_a_method_compiles_one_step_and_one_model_for_all_seeds():
     assert len(with_method) == len(baselines) + 2
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [

@@ -177,6 +177,7 @@ def test_blocks_start_anywhere():
     assert np.abs(counts - 800).max() < 5 * np.sqrt(480)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("shape", "k", "chunk", "bits"),
     [
@@ -228,6 +229,7 @@ def test_tiles_of_awkward_sizes(shape, tiles):
     np.testing.assert_allclose(got, x, atol=1e-5)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "dtype", ["float32", pytest.param("bfloat16", marks=pytest.mark.slow)]
 )
@@ -398,6 +400,7 @@ def round_trip(codec, x):
     return np.asarray(restored, np.float64)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("shape", "block", "bits", "dtype"),
     [

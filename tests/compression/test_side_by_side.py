@@ -15,6 +15,7 @@ N = 2
 SHAPES = [(67, 131), (7,), (67, 131), (8, 2048), (5, 6), (9001,), (7,)]
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(x, marks=pytest.mark.medium) for x in range(1, 12))]
 )

@@ -61,6 +61,7 @@ def assert_close(found, wanted):
     np.testing.assert_allclose(found, wanted, rtol=0, atol=1e-9, equal_nan=False)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "subject",
     slow_except(["control", *CENTRAL, "d_grab"], "control", "detag_default"),
@@ -215,6 +216,7 @@ def test_init_splits_the_state_like_the_parameters(subject, kind, is_abstract):
             assert x.addressable_shards[0].data.size == x.size // 8
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "place", ["one device", "its host", "its mesh", "host of a mesh"]
 )

@@ -121,6 +121,7 @@ def test_no_leaf_adds_a_constant_to_the_arguments_of_the_map(name):
     assert constants(model(48)) <= constants(model(32))
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("layers", [15, 16])
 def test_a_norm_in_the_equations_is_that_of_one_layer(layers, monkeypatch):
     """The equations get the model's own arrays, however many have one shape."""

@@ -156,6 +156,7 @@ def test_the_noise_that_a_caller_tells(name):
     assert told(after_steps(make(probe()), shape)) == pytest.approx(noise, 1e-4)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("options", "noise"),
     [

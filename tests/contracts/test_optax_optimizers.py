@@ -421,6 +421,7 @@ def test_every_algorithm_with_an_optimizer_is_covered():
     assert taking == SETTINGS.keys()
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("name", SETTINGS)
 def test_lookahead_runs_or_is_refused_by_name(name):
     setting = SETTINGS[name]
@@ -481,6 +482,7 @@ def sophia_steps(tx, targets, loss):
     return np.asarray(jax.jit(jax.vmap(run, axis_name="workers"))(targets))
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "name", ["all_reduce_sgd", pytest.param("sgd_ia", marks=pytest.mark.slow)]
 )

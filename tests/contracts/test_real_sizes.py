@@ -52,6 +52,7 @@ def traced(tx, sizes, shape, dtype, leading=()):
     return jax.make_jaxpr(on_abstract_devices(step, sizes))(*arguments)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "dtype", ["float32", pytest.param("bfloat16", marks=pytest.mark.slow)]
 )
@@ -72,6 +73,7 @@ JOINING = {
 }
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("name", slow_except(JOINING, "quantize"))
 def test_joined_messages_may_be_longer_than_any_index_of_32_bits(name):
     tx = JOINING[name]()
@@ -144,6 +146,7 @@ def test_a_ring_has_the_properties_of_its_matrix(n, kappa):
     assert not hasattr(ring, "weights")
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("name", ["gossip", "D2", "MLL-SGD"])
 def test_a_call_on_a_ring_needs_no_matrix(name):
     """That of a million workers would take 8 TB."""

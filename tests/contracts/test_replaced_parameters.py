@@ -81,6 +81,7 @@ def test_weights_loaded_after_init_with_other_options(name, dtype):
     assert_init_takes_only_shapes(runner(OTHERS[name], dtype=dtype))
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(("name", "dtype"), CASES)
 def test_zero_gradients_move_nothing(name, dtype):
     run = registered(name, dtype)(0 * noise(), initial=INITIAL)
@@ -161,6 +162,7 @@ def test_small_steps_add_up_without_an_average():
         np.testing.assert_array_equal(last, np.float64(expected))
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "name", slow_except(["diloco", "ef_sgd", "scaffold"], "diloco")
 )

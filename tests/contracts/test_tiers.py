@@ -30,6 +30,10 @@ def test_cases(k):
 @pytest.mark.long
 def test_training():
     pass
+
+@pytest.mark.each_commit
+def test_left_to_ci():
+    pass
 """
 
 
@@ -38,12 +42,13 @@ def test_training():
     ("words", "passed"),
     [
         ([], 6),
-        (["-m", "slow"], 15),
+        (["-m", "slow"], 17),
+        (["-m", "medium"], 2),
         (["-m", "long"], 2),
-        (["tests"], 21),
+        (["tests"], 23),
         (["-k", "waiting"], 2),
     ],
-    ids=["default", "slow", "long", "folder", "keyword"],
+    ids=["default", "slow", "medium", "long", "folder", "keyword"],
 )
 def test_the_tests_of_a_command(words, passed, tmp_path, repository_on_path):
     (tmp_path / "tests/engine").mkdir(parents=True)
@@ -73,6 +78,11 @@ def test_slow(k):
 def test_long():
     pass
 
+@pytest.mark.each_commit
+@pytest.mark.parametrize("k", ["fast", pytest.param("rare", marks=pytest.mark.slow)])
+def test_left_to_ci(k):
+    pass
+
 @pytest.mark.long
 @pytest.mark.parametrize("k", range(3))
 def {PROMISE.partition("::")[2]}(k):
@@ -94,7 +104,7 @@ def test_four_turns_in_a_row_run_each_case(tmp_path, repository_on_path):
         cases = re.findall(r"^tests/\S+::\S+$", output, re.M)
         assert 35 < len(cases) < 75
         runs.update(cases)
-    assert len(runs) == 206
+    assert len(runs) == 208
     for case, count in runs.items():
         assert count == (4 if case.startswith(PROMISE) or "fast" in case else 1), case
 

@@ -20,7 +20,7 @@ FIXED = {
 }
 # The beginnings of the names of the papers' algorithms.
 PAPERS = "detag", "def", "apam", "mll_sgd"
-# Further settings of calls that the default tier runs in others.
+# Further settings of calls that each commit runs in others.
 SLOW_SETTINGS = (
     "d_psgd_exponential",
     "d_psgd_complete",
@@ -32,7 +32,7 @@ SLOW_SETTINGS = (
     "def_averaged",
     "mll_sgd_two_hubs",
 )
-# The default tier runs the central algorithms in these layouts, and some in more.
+# Each commit runs the central algorithms in these layouts, and some in more.
 # tests/papers runs the papers' default calls under vmap.
 USUAL_LAYOUTS = "shard_map", "folded_2"
 MORE_LAYOUTS = {
@@ -43,7 +43,14 @@ MORE_LAYOUTS = {
 
 
 def is_in_default_tier(name, layout):
-    """It has the papers' algorithms in most forms, and the others in their main one."""
+    """Of the cases of each commit, it has the papers, and the calls of the README."""
+    if name in CENTRAL:
+        return layout in ("shard_map", "pmap") or (name, layout) == ("apam", "vmap")
+    return name in (*FIXED, "detag", "detag_local_steps", "apam_delayed")
+
+
+def runs_for_each_commit(name, layout):
+    """CI has the papers' algorithms in most forms, and the others in their main one."""
     if name in CENTRAL:
         return layout in USUAL_LAYOUTS + MORE_LAYOUTS.get(name, ())
     if name in SLOW_SETTINGS:
@@ -64,7 +71,11 @@ def cases():
             in_turn = COMPARED_LAYOUTS[number % len(COMPARED_LAYOUTS)]
             layouts = [FIXED.get(name, in_turn)]
         for layout in layouts:
-            marks = [] if is_in_default_tier(name, layout) else [pytest.mark.slow]
+            marks = []
+            if not runs_for_each_commit(name, layout):
+                marks = [pytest.mark.slow]
+            elif not is_in_default_tier(name, layout):
+                marks = [pytest.mark.each_commit]
             yield pytest.param(name, layout, marks=marks)
 
 

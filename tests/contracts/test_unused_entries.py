@@ -262,6 +262,7 @@ ESTIMATING = TRACKING | {
 }
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("name", "beside"),
     [

@@ -94,6 +94,7 @@ def test_equal_weights_change_nothing(name):
     np.testing.assert_allclose(weighted, plain, atol=1e-5)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "name",
     slow_except(
@@ -117,6 +118,7 @@ def test_unequal_weights_pass_the_checks_of_spmd(name):
     assert np.isfinite(state[0]).all()
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("outer", "streaming"),
     [

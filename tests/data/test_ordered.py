@@ -15,6 +15,7 @@ from tests.reference import ordering
 VECTORS = np.random.default_rng(0).standard_normal((75, 5), "float32")
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "shape", [4, pytest.param({"hub": 2, "worker": 2}, marks=pytest.mark.slow)]
 )
@@ -117,6 +118,7 @@ def test_a_stream_of_epochs_resumes_and_ends():
     assert not [*resumed.batches(epochs=3)]
 
 
+@pytest.mark.each_commit
 def test_reading_an_order_too_early_is_an_error():
     run = Training()
     one_ahead = (pair for pair, _ in itertools.pairwise(run.batches(epochs=3)))
@@ -131,6 +133,7 @@ def test_a_generator_may_ask_for_the_order_in_the_middle_of_an_epoch():
     assert ahead.read(batches) == plain.read(plain.rebuilt_batches(steps=2))
 
 
+@pytest.mark.each_commit
 def test_a_generator_may_read_a_whole_epoch_at_once():
     plain, ahead = Training(), Training()
     batches = (pair for _ in range(3) for pair in [*ahead.batches()])

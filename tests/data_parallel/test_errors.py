@@ -55,6 +55,7 @@ def test_a_batch_without_rows(mesh):
             rounded(layer)(w, batch)
 
 
+@pytest.mark.each_commit
 def test_an_array_per_example_after_the_batch(mesh):
     def masked(w, x, mask):
         return layer(w, x) * mask
@@ -100,6 +101,7 @@ def test_a_mapped_axis_needs_a_transformation(mesh):
         jax.jit(mapped)(normal(64), problem()[1])
 
 
+@pytest.mark.each_commit
 def test_a_stack_of_raw_keys(mesh):
     def draw(_, x, keys):
         return x + jax.random.uniform(keys[1])

@@ -86,6 +86,7 @@ def test_any_leaves_on_any_mesh_get_their_sums_and_keep_their_splits(
         assert x.sharding.is_equivalent_to(w.sharding, w.ndim)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("bits", [4, 8])
 def test_the_suite_measures_these_messages(bits, monkeypatch):
     calls = pytest.importorskip("experiments.suite.calls")  # It needs Flax.
@@ -100,6 +101,7 @@ def test_the_suite_measures_these_messages(bits, monkeypatch):
         np.testing.assert_array_equal(x, 8 * means[0])
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("spec", "wire_dtype"),
     [(P("data"), "int8"), (P(None, "data"), "int4"), (P(), "bfloat16")],
@@ -118,6 +120,7 @@ def test_only_messages_cross_the_workers(mesh, spec, wire_dtype):
     assert relative_error(ours(w, x), plain(w, x)) < error
 
 
+@pytest.mark.each_commit
 def test_no_split_leaf_is_gathered(mesh):
     params = [normal(64, 8, spec=P("data")), normal(8, 64, spec=P(None, "data"))]
     batch = [normal(4, *x.shape, spec=P(AXIS, *x.sharding.spec)) for x in params]
@@ -143,6 +146,7 @@ def test_a_weight_stays_split_where_its_use_suggests_another_split():
     assert sum(x.count for x in moves) <= 1
 
 
+@pytest.mark.each_commit
 def test_small_leaves_travel_together(mesh):
     params = [
         normal(8, size, spec=P("data") if size % 2 else P()) for size in range(1, 9)
@@ -152,6 +156,7 @@ def test_small_leaves_travel_together(mesh):
     assert sum(x.count for x in cost.collectives if AXIS in x.axis) == 2
 
 
+@pytest.mark.each_commit
 def test_any_loss_around_the_model_is_that_of_the_original(mesh):
     def step(fn, w, x):
         def loss(w):
@@ -165,6 +170,7 @@ def test_any_loss_around_the_model_is_that_of_the_original(mesh):
     assert_close(run(exact(layer), *problem()), run(layer, *problem()))
 
 
+@pytest.mark.each_commit
 def test_results_are_per_example_along_any_axis_or_equal(mesh):
     def results(total, w, x):
         y = layer(w, x)
@@ -209,13 +215,21 @@ def tied(params, x):
 
 
 @pytest.mark.parametrize(
-    "step", [outside_of_the_gradient, stopped_inside, left_out_by_the_optimizer, tied]
+    "step",
+    [
+        left_out_by_the_optimizer,
+        *(
+            pytest.param(step, marks=pytest.mark.each_commit)
+            for step in (outside_of_the_gradient, stopped_inside, tied)
+        ),
+    ],
 )
 def test_frozen_weights_do_not_travel_and_tied_ones_once(mesh, step):
     w, x = problem()
     assert crossing(step, {"trained": w, "frozen": w}, x) == 1.5 * w.size / 2 / 64 * 66
 
 
+@pytest.mark.each_commit
 def test_an_evaluation_sends_nothing_and_takes_any_batch(mesh):
     w, x = problem()
     assert crossing(rounded(layer), w, x) == 0
@@ -243,6 +257,7 @@ def test_accumulation_inside_exchanges_once(mesh):
     assert relative_error(found(*problem()), expected(*problem())) < 0.01
 
 
+@pytest.mark.each_commit
 def test_weights_may_be_split_over_the_workers_too(mesh):
     w, x = normal(64, 128, spec=ROWS), problem()[1]
     found = gradient_of(rounded(layer))(w, x)
@@ -267,6 +282,7 @@ def test_a_sweep_has_the_gradients_of_its_runs(mesh):
     assert 0 < relative_error(found, expected) < 0.07
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("wire_dtype", WIRES)
 def test_what_is_zero_or_not_finite_arrives_in_its_place(wire_dtype):
     terms = np.ones((8, 64), "f4")
@@ -278,6 +294,7 @@ def test_what_is_zero_or_not_finite_arrives_in_its_place(wire_dtype):
     np.testing.assert_array_equal(found, terms.sum(0))
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 def test_one_worker_rounds_nothing(kind):
     with jax.set_mesh(mesh_of(kind, (1, 8))):

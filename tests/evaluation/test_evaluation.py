@@ -298,6 +298,7 @@ def test_a_state_that_evaluates_params_leaves_room_for_a_hidden_model(
     np.testing.assert_allclose(found[0], 2 * TARGETS.mean(0), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("exchange", [None, dj.error_feedback(BLOCK)])
 def test_a_schedule_free_outer_optimizer_needs_whole_arrays(
     exchange, standard_promotion

@@ -35,6 +35,7 @@ def test_wrong_results_and_errors_are_reported(monkeypatch, capsys):
     assert "FAILED: wrong, broken, after" in out
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("devices", "backend", "verdict"),
     [

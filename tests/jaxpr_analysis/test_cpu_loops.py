@@ -65,6 +65,7 @@ def test_convolutions(name):
         ]
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("padding", "width", "window", "is_max"),
     [

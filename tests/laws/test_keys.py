@@ -205,6 +205,7 @@ class Case:
         return is_key and self.tree in USUAL and self.place in (*INSIDE, None)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "seed",
     [

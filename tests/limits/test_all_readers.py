@@ -156,6 +156,7 @@ def test_a_new_reader_would_be_found(source):
     assert len(reading_calls(source)) == 1
 
 
+@pytest.mark.each_commit
 def test_every_reader_is_bounded():
     found = [
         (path.relative_to(ROOT).as_posix().removeprefix("decentral_jax/"), name)

@@ -10,6 +10,7 @@ import decentral_jax as dj
 from decentral_jax.metrics import summarize
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("devices", [8, 2, 1])
 def test_summary_of_a_step(devices):
     workers = dj.Workers(8, devices=jax.devices()[:devices])

@@ -113,6 +113,7 @@ REPLAYS = [("amsgrad", trace) for trace in TRACES]
 REPLAYS += [(name, "delayed, 3 workers") for name in OPTIMIZERS if name != "amsgrad"]
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("name", "trace"),
     slow_except(REPLAYS, ("amsgrad", "one worker"), ("amsgrad", "waiting")),

@@ -215,6 +215,7 @@ def test_other_orders_pass_on_each_workers_mean(name):
     np.testing.assert_allclose(found, 2.0 * np.arange(8))
 
 
+@pytest.mark.each_commit
 def test_d_grab_sends_slices():
     """Sends (P + 2) b (n - 1) / n bytes plus the products; keeps b / n bytes."""
     n, batch = 8, 4

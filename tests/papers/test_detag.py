@@ -26,6 +26,7 @@ def test_the_default_call_follows_the_reference(x64):
     assert_follows(dj.detag(optax.sgd(schedule, momentum=0.9), RING(8)), reference)
 
 
+@pytest.mark.each_commit
 def test_the_default_form_with_exact_messages_follows_the_reference(x64):
     def reference(gradient, start, rate, steps):
         matrix = RING(8).matrix
@@ -237,6 +238,7 @@ def weighted_run(tx, steps):
     return x, state, tokens.sum(1) @ targets / tokens.sum()
 
 
+@pytest.mark.each_commit
 @pytest.mark.usefixtures("standard_promotion")
 @pytest.mark.parametrize(
     ("form", "optimizer"),

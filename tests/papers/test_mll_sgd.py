@@ -109,6 +109,7 @@ SCHEDULED = {
 }
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("skips", slow_except(["even", "random"], "even"))
 @pytest.mark.parametrize("name", slow_except(SCHEDULED, "Adam"))
 def test_schedules_count_ticks(name, skips, standard_promotion):

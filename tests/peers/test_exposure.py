@@ -80,6 +80,7 @@ def test_a_new_peer_learns_that_a_leftover_has_its_address(leftover):
         dj.peers.Peer(np.zeros(2), PAIR, index=1, addresses=[HERE, THERE])
 
 
+@pytest.mark.each_commit
 def test_a_leftover_at_another_address_is_not_obeyed(leftover, caplog):
     addresses = [HERE, "127.0.0.1:7002"]
     given = {"topology": PAIR, "addresses": addresses}

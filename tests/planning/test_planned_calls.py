@@ -75,6 +75,7 @@ def test_calls_reach_the_optimum(n, different_data):
         assert final_error(call, ADAM, n, different_data) < REACHED, call
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("shape", "different_data"),
     [

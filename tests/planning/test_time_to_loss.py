@@ -17,6 +17,7 @@ def plan_for(mbit, latency=0.0, compute=0.1, workers=8, measured=None, **options
     return dj.planning.plan(PARAMS, network, compute=compute, **options)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("link", "call"),
     [

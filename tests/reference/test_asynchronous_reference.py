@@ -632,6 +632,7 @@ def test_simplex_by_hand():
         close(p, expected)
 
 
+@pytest.mark.each_commit
 @every_set
 @given(points, st.integers(0, 999))
 @few

@@ -88,6 +88,7 @@ def test_rate_outside_and_inside_of_the_momentum():
     np.testing.assert_allclose(same, inside(constant), **CLOSE)
 
 
+@pytest.mark.each_commit
 def test_dampening_is_a_smaller_rate_after_the_first_step():
     dampening = 0.4
     x, extra, buffer = np.zeros(SIZE), 1 / (1 - dampening), np.zeros(SIZE)

@@ -11,6 +11,7 @@ from decentral_jax.transforms._outer_steps import _flat_streaming
 from tests.reference import flat
 
 
+@pytest.mark.each_commit
 def test_flattening_evens_out_the_singular_values_at_the_same_norm():
     left, _, right = np.linalg.svd(np.random.default_rng(0).normal(size=(40, 16)))
     matrix = (left[:, :16] * np.geomspace(1, 0.01, 16) @ right).astype("float32")
@@ -65,6 +66,7 @@ def test_a_row_that_shrinks_faster_than_by_any_weight_decay_keeps_doing_so():
     assert 0.5 < np.linalg.norm(row - step) < 0.52
 
 
+@pytest.mark.each_commit
 def test_a_row_that_shrinks_slowly_and_hardly_turns_keeps_shrinking():
     row, turn = np.float32([[[0.6, 0.8]], [[8e-4, -6e-4]]])
     move = Move(turn, growths=jnp.array([[-0.02]]), agreement=jnp.array(1 / 8))
@@ -82,6 +84,7 @@ def normal(seed, *shape):
     return np.random.default_rng(seed).standard_normal(shape, np.float32)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("shape", [(64, 8), (8, 64)])
 def test_flattening_does_not_depend_on_the_unit(shape):
     matrix = normal(0, *shape)
@@ -89,6 +92,7 @@ def test_flattening_does_not_depend_on_the_unit(shape):
     np.testing.assert_allclose(results / POWERS - flattened(matrix, 5), 0, atol=1e-4)
 
 
+@pytest.mark.each_commit
 def test_each_tile_is_flattened_in_its_own_unit():
     first, second = normal(0, 2, 8, 32)
     tiles = jnp.repeat(jnp.arange(2), 8)[:, None]
@@ -109,6 +113,7 @@ def test_the_part_along_a_faded_row_is_no_longer_than_the_change():
     assert np.all(np.abs(parts) <= 1.001 * np.abs(change))
 
 
+@pytest.mark.each_commit
 def test_rows_rest_although_the_division_is_inexact(monkeypatch):
     """On a GPU, a quotient may be off by two units of its last digit."""
     exact = flat_rule._divided

@@ -231,6 +231,7 @@ def test_bad_data(data, message):
         _examples.Examples.of(data).batch(np.arange(2), _examples.Order("", True, True))
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -407,6 +408,7 @@ def test_a_fork_reads_what_its_model_lacks(at, tmp_path):
         assert steps[0] <= 22 < steps[len(steps) // 2] <= 26
 
 
+@pytest.mark.each_commit
 def test_a_fork_cannot_continue_data_that_was_never_divided(tmp_path):
     Site(ZEROS, tmp_path / "old").close()
     with pytest.raises(ValueError, match="leave out continue_data"):

@@ -89,6 +89,7 @@ def test_all_files_follow_the_umask(run, tmp_path):
     assert {stat.S_IMODE(x.stat().st_mode) for x in files} == {0o664}
 
 
+@pytest.mark.each_commit
 def test_a_failed_export_leaves_no_file(run, tmp_path, monkeypatch, capsys):
     full = unittest.mock.Mock(side_effect=safetensors.SafetensorError("No space left"))
     monkeypatch.setattr("safetensors.numpy.save_file", full)

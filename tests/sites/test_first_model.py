@@ -44,6 +44,7 @@ def test_a_model_that_is_not_finite_enters_no_store(period, wrong, dtype, tmp_pa
         assert not site.params["w"].any()
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("period", "outer"),
     [(None, "average"), (2, "average"), (None, "flat"), (None, "adaptive")],
@@ -57,6 +58,7 @@ def test_a_site_without_outer_follows_its_run(period, outer, tmp_path):
         Site(ZEROS, tmp_path, period=period, outer=other)
 
 
+@pytest.mark.each_commit
 def test_sites_under_srun_stay_jobs_of_their_own(tmp_path, monkeypatch):
     monkeypatch.setattr(_agreement, "_is_independent", False)
     Site(ZEROS, tmp_path).close()
@@ -72,6 +74,7 @@ def test_a_new_run_has_the_flat_rule_where_that_works(period, outer, tmp_path):
     assert plan() == plan(outer=outer)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("outer", "period", "forked"),
     [("flat", None, "flat"), ("flat", 2, "adaptive"), ("adaptive", None, "adaptive")],

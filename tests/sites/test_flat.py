@@ -130,6 +130,7 @@ def test_rounds_follow_the_reference(shape, is_merged, monkeypatch):
         assert np.quantile(errors, 0.99) < 3e-3
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "shape",
     [

@@ -34,6 +34,7 @@ def stored_run(version, name, folder):
     return run, json.loads(run.with_suffix(".json").read_text())
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("reshuffles", [True, False])
 @pytest.mark.parametrize(
     "name",

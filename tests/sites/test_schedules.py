@@ -77,6 +77,7 @@ def check_schedule(seed):
     world.check_kept_models_and_a_fork()
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "seeds", [range(10), pytest.param(range(10, 50), marks=pytest.mark.slow)], ids=str
 )

@@ -95,6 +95,7 @@ def test_other_addresses_with_an_at_sign_stay_as_they_are(address):
     assert redacted_address(address) == address
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("status", [400, 403, 500])
 @pytest.mark.parametrize("place", ["token", "key", "endpoint"])
 def test_a_failed_request_shows_no_secret(place, status, server, monkeypatch):
@@ -120,6 +121,7 @@ def test_the_url_of_a_store_object_is_shown_without_its_secrets(server):
     assert "refuses to read" in refusal(read, store)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("name", "text"),
     [

@@ -473,6 +473,7 @@ def test_the_command_follows_a_run_that_has_not_begun(tmp_path, capsys, monkeypa
     assert "for the rounds 0 to 0, pass --last 2" in capsys.readouterr().out
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("params", "options", "message"),
     [
@@ -535,6 +536,7 @@ def test_a_bad_weight_on_a_device_raises_once_and_loses_nothing(tmp_path):
     np.testing.assert_array_equal(in_threads(train, 2), [[4], [4]])
 
 
+@pytest.mark.each_commit
 def test_a_weight_may_be_donated_later(tmp_path):
     with Site(jnp.zeros(1), tmp_path, period=2) as site:
         weight = jnp.array(1.0)
@@ -543,6 +545,7 @@ def test_a_weight_may_be_donated_later(tmp_path):
         np.testing.assert_array_equal(site.sync(params), [1])
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("fate", ["donated", "overwritten", "cleared"])
 def test_a_site_reports_the_metrics_as_they_were_passed(tmp_path, capsys, fate):
     loss = jnp.array(2.5) if fate == "donated" else np.array(2.5)
@@ -663,6 +666,7 @@ def test_a_store_that_fails_costs_only_time(tmp_path, monkeypatch, caplog):
     assert "is asked again: No space left on device" in caplog.text
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("limit", ["64 MiB", "200 levels"])
 @pytest.mark.parametrize("key", [_files.MANIFEST, _files.record_key(0)])
 def test_a_file_beyond_the_limits_is_named_with_its_limit(tmp_path, key, limit):

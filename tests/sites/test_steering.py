@@ -266,6 +266,7 @@ def test_leaves_may_span_the_sections_of_a_kept_model(monkeypatch):
         np.testing.assert_array_equal(found, leaf, strict=True)
 
 
+@pytest.mark.each_commit
 def test_a_model_is_loaded_like_the_callers(tmp_path):
     start = {"w": np.arange(256, dtype="f").reshape(SHAPE), "b": ZEROS}
     Site(start, tmp_path).close()

@@ -36,6 +36,7 @@ def arrivals_of(run: Any) -> np.ndarray:
     return np.stack([run.trace.workers, run.trace.staleness, run.batch_indices], 1)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("stored", cases("engine_*", ["ce9a44b-run", "e6c648f-run"]))
 def test_the_run_continues(path, commit, expected):
     applied = expected["applied"]

@@ -11,6 +11,7 @@ from tests.support.stored.jobs import JOBS
 DEFAULT = "ce9a44b-linen", "ce9a44b-nnx_split", "cdcfd4b-apam", "abf732c-mean_nnx"
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("stored", cases("checkpoints_[1-9]", DEFAULT))
 def test_load_model(path, commit, expected):
     job = JOBS[commit][path.name]

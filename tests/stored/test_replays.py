@@ -40,6 +40,7 @@ def test_traces(path, expected):
     assert_close(flat(model), expected["model"], "the replayed model")
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("stored", cases("peers_*", ["ce9a44b-pair", "d31333f-joined"]))
 def test_records_of_peers(path, expected):
     """The expected models are those that the real peers have ended with."""

@@ -102,6 +102,7 @@ def read_the_rest(site: Any, reading: Record) -> Any:
     return params
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("stored", cases("sites_*", DEFAULT))
 def test_the_run_opens_and_continues(path, expected):
     like = zeros_like(expected["like"])

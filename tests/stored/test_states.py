@@ -17,7 +17,7 @@ from tests.support.stored.archives import DATA, Stored, cases
 from tests.support.stored.jobs import JOBS
 from tests.support.stored.states import as_saved, compare, restore, trainer_of
 
-# The default run opens each format.
+# Each commit opens each format.
 CHECKPOINTS = "ce9a44b-def_a", "cdcfd4b-adaptive", "abf732c-mean_nnx"
 DIRECTLY = "ce9a44b-def_a.pickle", "cdcfd4b-adaptive.msgpack", "abf732c-mean_nnx.orbax"
 
@@ -26,6 +26,7 @@ def job_of(stored):
     return JOBS[stored.commit][stored.name]
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("stored", cases("checkpoints_[1-9]", CHECKPOINTS))
 def test_checkpoints(stored, path, expected):
     trainer = trainer_of(job_of(stored))

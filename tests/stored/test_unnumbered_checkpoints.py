@@ -45,6 +45,7 @@ CASES = [
 ]
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(("archive", "name"), CASES)
 def test_checkpoints_continue(archive, name, tmp_path):
     with tarfile.open(DATA / "checkpoints_0" / f"{archive}.tar.xz") as file:

@@ -82,6 +82,7 @@ def test_fastest_mixing_of_a_path_has_no_negative_weights(n):
     np.testing.assert_allclose(shares @ T.reweighted(fastest, shares).matrix, shares)
 
 
+@pytest.mark.each_commit
 def test_an_exact_average_is_the_fastest():
     """It stays one all-reduce: the weights of a solver are only nearly equal."""
     complete = T.complete(5)

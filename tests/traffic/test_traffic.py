@@ -110,6 +110,7 @@ PER_STEP["diloco_fragments"] = (0, ALL / 2, 0, 0, ALL / 2)
 PER_STEP["diloco_streaming"] = (0, ALL / 2, 0, 0, 0, ALL / 2, 0)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_one_period_of_every_algorithm(name):
     algorithm = ALGORITHMS[name]

@@ -344,6 +344,7 @@ MEANS = {
 }
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "keyword", slow_except([None, "worker_weight", "weight"], None)
 )

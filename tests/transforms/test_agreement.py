@@ -98,6 +98,7 @@ def residual_after_one_step(exchange, changes):
     return jax.jit(jax.vmap(step, axis_name="workers"))(changes)["residual"]
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("name", "dtype"),
     [

@@ -60,6 +60,7 @@ def test_a_split_model_is_clipped_as_optax_clips_the_whole(name, max_norm, warni
     assert not warnings.text
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("name", ALGORITHMS)
 @pytest.mark.parametrize("leaves", [1, 2])
 @pytest.mark.parametrize(
@@ -81,6 +82,7 @@ def test_the_derivative_is_that_of_optax_and_exists_at_zero(scale):
     np.testing.assert_allclose(derivative(dj.clip_by_global_norm), expected, atol=1e-6)
 
 
+@pytest.mark.each_commit
 def test_zeros_stay_zeros():
     assert not first_update(dj.clip_by_global_norm(1.0), np.zeros(3, "float32")).any()
 

@@ -8,6 +8,7 @@ import pytest
 import decentral_jax as dj
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("weight", [1e-6, 0.25])
 def test_a_missing_neighbor_of_any_weight_freezes_the_public_model(weight):
     """Worker 0 is missing, and would miss a change of its neighbor's public model."""

@@ -71,6 +71,7 @@ def test_accelerated_mix_without_the_missing():
     assert found[active].std() < 0.8 * x[active].std()
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("name", "layout"),
     [

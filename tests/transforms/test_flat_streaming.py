@@ -46,6 +46,7 @@ def expected(start, targets, *settings):
     )
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("shapes", "n", "turns", "layout", "weights", "is_early"),
     [

@@ -144,6 +144,7 @@ def test_master_weights_keep_their_further_digits_through_exchanges(dtype):
     np.testing.assert_allclose(found, 1.5 - 0.5 * (1 - 1e-4) ** 2000, atol=0.02)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 def test_master_weights_of_any_size_stay_without_a_move(dtype):
     """Below 6e-5, the numbers of float16 are subnormal."""

@@ -63,6 +63,7 @@ REFERENCES = {
 }
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("name", slow_except(REFERENCES, "adamw", "lion"))
 def test_equals_the_reference(name):
     optimizer, make, keeps_only_signs = REFERENCES[name]
@@ -117,6 +118,7 @@ DECAYS = {
 }
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize("name", slow_except(DECAYS, "sum", "branch"))
 def test_plain_sgd_keeps_its_steps_with_each_spelling_of_a_decay(name):
     sgd = optax.chain(optax.clip(1e6), optax.stateless(DECAYS[name]), optax.sgd(0.1))

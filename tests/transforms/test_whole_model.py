@@ -153,6 +153,7 @@ def traced(tx):
     return str(step.trace(workers.replicate(random_tree(0), specs=SPECS)).jaxpr)
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "optimizer",
     [
@@ -181,6 +182,7 @@ def test_muon_gathers_its_matrices():
     assert WHOLE_ROWS.search(traced(dj.d_psgd(MUON, RING)))
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "tx",
     [

@@ -105,6 +105,7 @@ def test_linen_with_statistics_dropout_and_remat():
     assert_close(*(LAYOUTS["folded_2"](x)(BATCHES) for x in steps))
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "layout",
     slow_except(["one_device", "folded_2", "shard_map"], "one_device", "shard_map"),

@@ -96,6 +96,7 @@ def test_a_constraint_that_was_imported_by_name_gets_a_remedy(has_mesh):
         workers.spmd(lambda x: with_sharding_constraint(x, sharding))(BATCH[:8])
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "inner", slow_except([{"data": 2}, None], {"data": 2}), ids=str
 )

@@ -63,6 +63,7 @@ def assert_split_like_params(state):
     assert found
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "explicit", [False, pytest.param(True, marks=pytest.mark.slow)]
 )

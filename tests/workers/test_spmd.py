@@ -162,6 +162,7 @@ def test_spmd_keeps_the_functions_name():
     assert (step.__name__, step.__doc__) == ("train_step", "One step.")
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("sizes", "kind", "num_devices"),
     [

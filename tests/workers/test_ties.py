@@ -74,6 +74,7 @@ def replicated(workers, models):
     return workers.replicate(start(models, dj.all_reduce_sgd(optax.sgd(0.5, 0.9))))
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     ("models", "layout", "options"),
     [

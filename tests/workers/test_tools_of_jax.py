@@ -152,6 +152,7 @@ ROWS["donated by number"] = donated(donate_argnums=1)
 ROWS["donated by name"] = donated(donate_argnames="y")
 
 
+@pytest.mark.each_commit
 @pytest.mark.parametrize(
     "column",
     [
