@@ -5,16 +5,20 @@ XLA then compiles the kernels of the codec only once, whatever the arrays' shape
 
 import dataclasses
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import jax
 import jax.numpy as jnp
 from jax import lax
 
+from decentral_jax._collectives.devices import are_split, on_cpu
 from decentral_jax._core.numbers import PyTree, wide
 from decentral_jax.compression._base import Like
 from decentral_jax.compression._blocks import BlockQuantize
 from decentral_jax.compression._planes import eighths, pack, unpack
+
+# A CPU encodes about so many entries at a time, which stay in its cache.
+CHUNK = 1 << 15
 
 
 @dataclasses.dataclass(frozen=True)
@@ -65,9 +69,12 @@ class SideBySide(BlockQuantize):
                 for pieces, length in self.runs
             ]
         )
-        counts = jnp.arange(self.block, dtype=lengths.dtype) < lengths
-        blocks = jnp.where(counts, wide(x).reshape(-1, self.block), 0)
-        codes, magnitudes = self._encoded(blocks, lengths)
+
+        def encoded(blocks: jax.Array, lengths: jax.Array) -> tuple[jax.Array, ...]:
+            counts = jnp.arange(self.block, dtype=lengths.dtype) < lengths
+            return self._encoded(jnp.where(counts, wide(blocks), 0), lengths)
+
+        codes, magnitudes = _in_chunks(encoded, x.reshape(-1, self.block), lengths)
         sent = [x.ravel() for x in self.cut(codes.reshape(1, -1), self.runs)]
         planes = pack(eighths(jnp.concatenate(sent)), self.bits)
         return planes, magnitudes.astype(x.dtype)
@@ -82,3 +89,26 @@ class SideBySide(BlockQuantize):
         runs = [x.reshape(1, *run) for x, run in zip(sent, self.runs, strict=True)]
         codes = self.join(runs).reshape(-1, self.block)
         return self._decoded(codes, magnitudes).reshape(like.shape).astype(like.dtype)
+
+
+def _in_chunks(
+    encoded: Callable[..., PyTree], blocks: jax.Array, lengths: jax.Array
+) -> PyTree:
+    """Calls `encoded`, whose results have the blocks along their last axis but one."""
+    count = math.ceil(CHUNK / blocks.shape[1])
+    if not on_cpu() or are_split() or len(blocks) < 4 * count:
+        return encoded(blocks, lengths)
+
+    def write(number: jax.Array, results: PyTree) -> PyTree:
+        # JAX moves the last chunk back into the arrays, so that all have one shape.
+        start = number * count
+        chunk = (lax.dynamic_slice_in_dim(x, start, count) for x in (blocks, lengths))
+        return jax.tree.map(
+            lambda x, part: lax.dynamic_update_slice_in_dim(x, part, start, x.ndim - 2),
+            results,
+            encoded(*chunk),
+        )
+
+    shapes = jax.eval_shape(encoded, blocks, lengths)
+    zeros = jax.tree.map(lambda x: jnp.zeros_like(blocks, x.dtype, x.shape), shapes)
+    return lax.fori_loop(0, math.ceil(len(blocks) / count), write, zeros)

@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import decentral_jax as dj
-from decentral_jax.compression._side_by_side import SideBySide
+from decentral_jax.compression import _side_by_side
 from decentral_jax.transforms._outer_steps import _stacks
 
 N = 2
@@ -19,7 +19,8 @@ SHAPES = [(67, 131), (7,), (67, 131), (8, 2048), (5, 6), (9001,), (7,)]
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(x, marks=pytest.mark.medium) for x in range(1, 12))]
 )
-def test_each_piece_is_compressed_as_if_it_were_alone(seed):
+def test_each_piece_is_compressed_as_if_it_were_alone(seed, monkeypatch):
+    monkeypatch.setattr(_side_by_side, "CHUNK", 10**6 if seed % 2 else 17)
     rng = np.random.default_rng(seed)
     bits, block = int(rng.integers(1, 3)), int(rng.choice([5, 8, 16]))
     codec = dj.compression.block_quantize(bits, block=block)
@@ -27,7 +28,7 @@ def test_each_piece_is_compressed_as_if_it_were_alone(seed):
     shapes = [(int(rng.integers(1, 4)), int(length)) for length in lengths]
     arrays = [rng.standard_normal((1, *shape), np.float32) for shape in shapes]
     arrays[0].flat[0] = 0
-    joined = SideBySide.of(codec, arrays)
+    joined = _side_by_side.SideBySide.of(codec, arrays)
 
     def twice(codec, x):
         """The second time, the padding holds what the first has left there."""
