@@ -116,7 +116,9 @@ class Bidirectional:
         are_large = [not is_small(_first(x), n) for x in stacks]
         arrays, split = joined_except(stacks, are_large)
         # Of each array, worker i is responsible for row i.
-        rows, codecs, backs, restore = self._side_by_side(arrays, n)
+        rows, joints, restore = self._in_rows(arrays, n)
+        codecs = [joint or self.codec for joint in joints]
+        backs = [joint or self.back for joint in joints]
         keys = self.codec.keys(key, len(rows), exchange)
         back_keys = self.back.keys(jax.random.fold_in(key, n), len(rows), exchange)
 
@@ -170,17 +172,20 @@ class Bidirectional:
 
         return stacks_of(own), stacks_of(means), reports
 
-    def _pieces(self, x: jax.Array, num_workers: int) -> int:
-        """Returns into how many an array falls, each of which is cut into parts."""
+    def _count_pieces(self, x: jax.Array, num_workers: int) -> int:
+        """Returns how many equal pieces of an array must not share a block."""
         return 1
 
-    def _side_by_side(
+    def _in_rows(
         self, arrays: Leaves, num_workers: int
-    ) -> tuple[Leaves, list[Codec], list[Codec], Callable[[Leaves], Leaves]]:
-        """Returns arrays `[n, length]`, their two codecs, and the way back."""
+    ) -> tuple[Leaves, list[SideBySide | None], Callable[[Leaves], Leaves]]:
+        """Returns arrays `[n, length]`, and a function that restores the given ones.
+
+        Between them, it returns the codec of each one that holds several pieces.
+        """
         codec = self.codec
-        rows = [
-            _in_rows(x, self._pieces(x, num_workers), num_workers, codec)
+        cut = [
+            _cut(x, self._count_pieces(x, num_workers), num_workers, codec)
             for x in arrays
         ]
         may_join = (
@@ -189,28 +194,26 @@ class Bidirectional:
             and codec.block <= LONGEST_PADDED_BLOCK
             and not (on_tpu() or are_split())
         )
-        kinds = [(x.dtype, varying_axes(x)) for x in rows]
-        groups = grouped(kinds, [not (may_join and x.size) for x in rows])
-        joined, joins = [], []
-        for members in ([rows[i] for i in group] for group in groups):
+        kinds = [(x.dtype, varying_axes(x)) for x in cut]
+        groups = grouped(kinds, are_alone=[not (may_join and x.size) for x in cut])
+        rows, joints = [], []
+        for members in ([cut[i] for i in group] for group in groups):
+            joint = None
             if sum(x.shape[1] for x in members) > 1:
                 assert isinstance(codec, BlockQuantize)
-                joins.append(SideBySide.of(codec, members))
-                joined.append(joins[-1].join(members))
-            else:
-                joins.append(None)
-                joined.append(members[0].squeeze(1))
+                joint = SideBySide.of(codec, members)
+            joints.append(joint)
+            rows.append(joint.join(members) if joint else members[0].squeeze(1))
 
-        def restore(joined: Leaves) -> Leaves:
-            found = {}
-            for x, join, group in zip(joined, joins, groups, strict=True):
-                shapes = [rows[i].shape[1:] for i in group]
-                members = join.cut(x, shapes) if join else [x[:, None]]
-                found.update(zip(group, members, strict=True))
-            return [_from_rows(found[i], x) for i, x in enumerate(arrays)]
+        def restore(rows: Leaves) -> Leaves:
+            by_number = {}
+            for x, joint, group in zip(rows, joints, groups, strict=True):
+                shapes = [cut[i].shape[1:] for i in group]
+                members = joint.cut(x, shapes) if joint else [x[:, None]]
+                by_number.update(zip(group, members, strict=True))
+            return [_whole(by_number[i], x) for i, x in enumerate(arrays)]
 
-        codecs, backs = ([x or usual for x in joins] for usual in (codec, self.back))
-        return joined, codecs, backs, restore
+        return rows, joints, restore
 
 
 class BidirectionalOfStacks(Bidirectional):
@@ -221,7 +224,7 @@ class BidirectionalOfStacks(Bidirectional):
 
     _gets_stacks = True
 
-    def _pieces(self, x: jax.Array, num_workers: int) -> int:
+    def _count_pieces(self, x: jax.Array, num_workers: int) -> int:
         assert isinstance(self.codec, BlockQuantize)
         leaf = _first(x)
         fills_blocks = leaf.size % (num_workers * self.codec.block) == 0
@@ -270,7 +273,7 @@ def _filler(codec: Codec, dtype: jnp.dtype) -> float:
     return max(smallest, float(jnp.finfo(widened(dtype)).tiny))
 
 
-def _in_rows(x: jax.Array, pieces: int, count: int, codec: Codec) -> jax.Array:
+def _cut(x: jax.Array, pieces: int, count: int, codec: Codec) -> jax.Array:
     """Returns `[count, pieces, length]`: each piece in rows, padded at the end."""
     size = x.size // pieces
     padding = (0, 0), (0, -size % count)
@@ -279,8 +282,8 @@ def _in_rows(x: jax.Array, pieces: int, count: int, codec: Codec) -> jax.Array:
     return flat.reshape(pieces, count, -(-size // count)).swapaxes(0, 1)
 
 
-def _from_rows(rows: jax.Array, like: jax.Array) -> jax.Array:
-    """Undoes `_in_rows`."""
+def _whole(rows: jax.Array, like: jax.Array) -> jax.Array:
+    """Undoes `_cut`."""
     count, pieces, length = rows.shape
     flat = rows.swapaxes(0, 1).reshape(pieces, count * length)
     return flat[:, : like.size // pieces].reshape(like.shape)
