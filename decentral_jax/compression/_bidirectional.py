@@ -197,13 +197,17 @@ class Bidirectional:
         kinds = [(x.dtype, varying_axes(x)) for x in cut]
         groups = grouped(kinds, are_alone=[not (may_join and x.size) for x in cut])
         rows, joints = [], []
-        for members in ([cut[i] for i in group] for group in groups):
-            joint = None
-            if sum(x.shape[1] for x in members) > 1:
-                assert isinstance(codec, BlockQuantize)
-                joint = SideBySide.of(codec, members)
-            joints.append(joint)
-            rows.append(joint.join(members) if joint else members[0].squeeze(1))
+        for group in groups:
+            if sum(cut[i].shape[1] for i in group) == 1:
+                joints.append(None)
+                rows.append(cut[group[0]].squeeze(1))
+                continue
+            assert isinstance(codec, BlockQuantize)
+            # Padding at the very end takes no kernels of its own.
+            group.sort(key=lambda i: cut[i].shape[2] % codec.block > 0)
+            members = [cut[i] for i in group]
+            joints.append(SideBySide.of(codec, members))
+            rows.append(joints[-1].join(members))
 
         def restore(rows: Leaves) -> Leaves:
             by_number = {}

@@ -11,7 +11,7 @@ import pytest
 
 import decentral_jax as dj
 from benchmarks.support.recommended import CALLS, PAPERS, Job
-from decentral_jax._collectives import devices, integers, sequencing
+from decentral_jax._collectives import blocks, devices, sequencing
 from decentral_jax._jaxpr_analysis.jaxprs import inner_programs, on_abstract_devices
 from decentral_jax.compression import _bidirectional, _selection
 from tests.support.registry import ALGORITHMS
@@ -278,7 +278,7 @@ def test_leaves_that_are_mixed_in_turn_get_the_same_results(monkeypatch):
     expected, messages = run()
     monkeypatch.setattr(sequencing, "BUCKET_BYTES", 64)
     monkeypatch.setattr(sequencing, "ALONE_FROM", 256)
-    monkeypatch.setattr(integers, "BUCKET_BYTES", 256)
+    monkeypatch.setitem(blocks.in_blocks.__kwdefaults__, "alone_from", 256)
     found, messages_in_turn = run()
     close = functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-7)
     jax.tree.map(close, found, expected)
