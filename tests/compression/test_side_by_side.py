@@ -80,6 +80,7 @@ def test_stacks_and_portions_do_not_show(
 ):
     expected, usual = after_an_exchange(optimizer(0.1))
     monkeypatch.setattr(_stacks, setting, 1)
+    monkeypatch.setattr(_stacks, "MOST_PORTIONS", len(SHAPES))
     found, cost = after_an_exchange(optimizer(0.1))
     for x, y in zip(*map(jax.tree.leaves, (found, expected)), strict=True):
         np.testing.assert_allclose(x, y, rtol=1e-4, atol=1e-5)
