@@ -9,6 +9,7 @@ import pytest
 import decentral_jax as dj
 from decentral_jax.compression import _side_by_side
 from decentral_jax.transforms._outer_steps import _stacks
+from tests.support.layouts import LAYOUTS
 
 N = 2
 # None is small, and two that are alike fill no blocks. The others are joined.
@@ -86,3 +87,21 @@ def test_stacks_and_portions_do_not_show(
         np.testing.assert_allclose(x, y, rtol=1e-4, atol=1e-5)
     assert (cost.count > usual.count) == more_messages
     assert cost.bytes_sent == pytest.approx(usual.bytes_sent, rel=0.01)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("layout", ["shard_map", "pmap", "folded_2"])
+def test_chunks_run_under_each_map(layout, monkeypatch):
+    """The loop's arrays must vary between workers from its start."""
+    codec = dj.compression.block_quantize(2, block=8)
+    tx = dj.error_feedback(dj.compression.bidirectional(codec))
+    rng = np.random.default_rng(0)
+    grads = [rng.standard_normal((4, size), np.float32) for size in (16_390, 50)]
+
+    def mean():
+        return LAYOUTS[layout](lambda x: tx.update(x, tx.init(x))[0], 4)(grads)
+
+    expected = mean()
+    monkeypatch.setattr(_side_by_side, "CHUNK", 100)
+    for x, y in zip(mean(), expected, strict=True):
+        np.testing.assert_allclose(x, y, rtol=1e-5)

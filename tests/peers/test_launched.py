@@ -177,6 +177,7 @@ def test_ctrl_c_ends_all_peers(tmp_path):
         try:
             assert process.stdout is not None
             lines = [process.stdout.readline() for _ in range(6)]
+            assert sum("begins at 0" in line for line in lines) == 3
             assert sum("trains" in line for line in lines) == 3
             process.send_signal(signal.SIGINT)
             assert process.wait(10) == 130
